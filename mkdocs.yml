@@ -44,7 +44,7 @@ nav:
       - Locked copies in S3: guides/copies.md
       - SSH access: guides/node-access.md
       - Verification and retention: guides/verify.md
-      - Key escrow: guides/escrow.md
+      - The recovery key: guides/recovery-key.md
   - Restore:
       - A namespace, file or database: guides/undo.md
       - A cluster: guides/restore.md

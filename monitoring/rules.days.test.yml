@@ -28,7 +28,7 @@ tests:
               description: "The source has had backups for eight days, but no deep verification has covered it."
               runbook: runbooks/alerts/not-verified.md
 
-  - name: missing verification, missing escrow and uncovered volumes alert
+  - name: missing verification, missing recovery key and uncovered volumes alert
     interval: 5m
     input_series:
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="any"}', values: "0x2400"}
@@ -36,7 +36,7 @@ tests:
       - {series: 'drkit_verification_age_limit_seconds{cluster="docfast"}', values: "691200x2400"}
       - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/a"}', values: "3x2400"}
       - {series: 'drkit_source_read_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x2400"}
-      - {series: 'drkit_escrow_timestamp_seconds{cluster="docfast"}', values: "0x2400"}
+      - {series: 'drkit_recovery_key_ok{cluster="docfast"}', values: "0x2400"}
       - {series: 'drkit_uncovered_volumes{cluster="docfast"}', values: "2x2400"}
     alert_rule_test:
       - {eval_time: 192h, alertname: DrkitNotVerified, exp_alerts: []}
@@ -58,12 +58,12 @@ tests:
               description: "The source has had backups for eight days, but no deep verification has covered it."
               runbook: runbooks/alerts/not-verified.md
       - eval_time: 2h
-        alertname: DrkitEscrowMissing
+        alertname: DrkitRecoveryKeyUnusable
         exp_alerts:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
-              summary: "docfast: the escrow bundle is missing or older than the keys"
-              description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit keys export`."
+              summary: "docfast: the recovery key is missing or would not open everything"
+              description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit status`."
               runbook: runbooks/alerts/not-backed-up.md
       - eval_time: 25h
         alertname: DrkitUncoveredVolumes

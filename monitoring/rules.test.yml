@@ -20,8 +20,7 @@ tests:
       - {series: 'drkit_drill_outcome{cluster="docfast",scenario="worker-down",outcome="exceeded"}', values: "0x300"}
       - {series: 'drkit_job_failing{cluster="docfast",job_name="backup",kind="backup"}', values: "0x300"}
       - {series: 'drkit_job_next_due_timestamp_seconds{cluster="docfast",job_name="backup",kind="backup"}', values: "90000x300"}
-      - {series: 'drkit_escrow_timestamp_seconds{cluster="docfast"}', values: "1x300"}
-      - {series: 'drkit_escrow_outdated{cluster="docfast"}', values: "0x300"}
+      - {series: 'drkit_recovery_key_ok{cluster="docfast"}', values: "1x300"}
       - {series: 'drkit_uncovered_volumes{cluster="docfast"}', values: "0x300"}
     alert_rule_test:
       - {eval_time: 23h, alertname: DrkitWouldBeLost, exp_alerts: []}
@@ -37,7 +36,7 @@ tests:
       - {eval_time: 23h, alertname: DrkitDrillExceeded, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitJobFailing, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitJobMissed, exp_alerts: []}
-      - {eval_time: 23h, alertname: DrkitEscrowMissing, exp_alerts: []}
+      - {eval_time: 23h, alertname: DrkitRecoveryKeyUnusable, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitUncoveredVolumes, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitMetricsStale, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitMetricsAbsent, exp_alerts: []}

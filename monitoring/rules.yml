@@ -167,13 +167,13 @@ groups:
           description: "The clock was wrong during the backup. DrkitSourceTooOld cannot fire until that time has passed."
           runbook: runbooks/alerts/backup-is-late.md
 
-      - alert: DrkitEscrowMissing
-        expr: drkit_escrow_timestamp_seconds == 0 or drkit_escrow_outdated == 1
+      - alert: DrkitRecoveryKeyUnusable
+        expr: drkit_recovery_key_ok == 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the escrow bundle is missing or older than the keys"
-          description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit keys export`."
+          summary: "{{ $labels.cluster }}: the recovery key is missing or would not open everything"
+          description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit status`."
           runbook: runbooks/alerts/not-backed-up.md
 
       - alert: DrkitUncoveredVolumes

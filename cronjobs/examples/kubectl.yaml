@@ -406,11 +406,6 @@ data:
         },
         "watchdog": "k3s-mgr"
       },
-      "escrow": {
-        "recipients": [
-          "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"
-        ]
-      },
       "health": [
         {
           "url": "https://docfast.example.org/health"
@@ -891,7 +886,7 @@ spec:
         app.kubernetes.io/component: service
         drkit.dev/state: shared
       annotations:
-        checksum/config: 53c6df52e5d152d63c35efd6b53a1ed966676683ce65785395591da24a353eec
+        checksum/config: 1e67d03f8d4e4caf26b6f73a7e37b75f2ad2f9be4de4279e45b52c2638e152c0
         kubectl.kubernetes.io/default-container: drkit
         prometheus.io/scrape: "true"
         prometheus.io/port: "9090"

@@ -33,8 +33,6 @@ schedule:
 notify:
   urls: [{file: docfast.notify-url}]
   ping: {backup: {file: docfast.ping-url}}
-escrow:
-  recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]
 targets:
   new-cluster: {provider: hetzner, token: {file: hcloud.token}}
 kubernetes:

@@ -9,15 +9,11 @@
   {{- fail (printf "drkit dies with the cluster, so it needs a dead man's switch outside (notify.ping.backup); %s" $init) }}
 {{- end }}
 
-{{- $escrow := printf "drkit dies with the cluster, so it needs an exported escrow bundle; %s" $init }}
-{{- if not (dig "escrow" "recipients" list .Values.AsMap) }}
-  {{- fail $escrow }}
-{{- end }}
 {{- /* lookup finds nothing without a cluster, as in `helm template`. */}}
-{{- $secret := printf "%s-service" .Values.kubernetes.secret_prefix }}
+{{- $secret := printf "%s-signing" .Values.kubernetes.secret_prefix }}
 {{- if lookup "v1" "Namespace" "" "kube-system" }}
-  {{- if not (dig "data" "escrow.json" "" (lookup "v1" "Secret" .Release.Namespace $secret)) }}
-    {{- fail (printf "Secret %s/%s records no export: %s" .Release.Namespace $secret $escrow) }}
+  {{- if not (dig "data" "recovery.json" "" (lookup "v1" "Secret" .Release.Namespace $secret)) }}
+    {{- fail (printf "Secret %s/%s records no recovery key, and drkit dies with the cluster; %s" .Release.Namespace $secret $init) }}
   {{- end }}
 {{- end }}
 

@@ -121,9 +121,7 @@ def _store_record(config: Config, vault: BorgVault, record: Rollback) -> str:
     # A key with another issuer is a delegated one, valid only for databases. Readers would ignore its record.
     signer = signing.existing_signer(config)
     if signer is None or signer.public != signer.issuer:
-        raise WrongKey(
-            "cannot sign the acceptance: main signing key not found", "get it from the escrow: drkit keys open"
-        )
+        raise WrongKey("cannot sign the acceptance: main signing key not found", "get it: drkit keys open --output DIR")
 
     signed = accepted_losses.encode_rollback(record, signer)
     with MemoryStream(signed.encode()) as stream:

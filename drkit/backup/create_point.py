@@ -41,6 +41,7 @@ from drkit.config.model import Config
 from drkit.interfaces.linked_source import LinkedSource
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import InventoryReport
+from drkit.recovery.publish import published_number
 from drkit.vault.base import VaultListing
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry
@@ -198,6 +199,7 @@ def _store_and_seal(
         with point.removed_if_interrupted(ready):
             entries = point.store_sources(ready, failed)
             draft = point.describe(entries, inventory, before_undo=before_undo)
+            draft = draft.replace(configuration=published_number(site))
             if manual is not None:
                 draft = manual.mark(draft)
 

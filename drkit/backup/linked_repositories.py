@@ -26,7 +26,7 @@ from drkit.common.text_format import first_lines
 from drkit.common.values import Timestamp
 from drkit.interfaces.linked_source import RepositoryShare
 from drkit.vault.base import Vault
-from drkit.vault.local_state import acquire_vault_lock, record_path
+from drkit.vault.local_state import acquire_vault_lock, written_repositories
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 from drkit.vault.points.missing_archives import MISSING, MissingArchive, recorded_archives
@@ -39,14 +39,6 @@ _MIN_SHARE_BYTES = 64 * 1024**2
 _MAX_SHOWN = 20
 
 _log = logging.getLogger(__name__)
-
-
-def written_repositories(vault: Vault, cluster: str) -> StateFile[dict[str, str]]:
-    """Return the record of the repositories that this machine has written to: ``{repository: source}``.
-
-    The points alone are not enough, because none of them names a repository whose first transfer was interrupted.
-    """
-    return StateFile(record_path(vault, cluster, "linked"), dict[str, str], default={})
 
 
 def entries_by_repository(points: Iterable[Point], vault: str) -> dict[str, list[SourceEntry]]:

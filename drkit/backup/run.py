@@ -32,6 +32,7 @@ from drkit.config.sections import CLUSTER, DATABASES
 from drkit.interfaces.continuous_archive import StreamBackup
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport, start_discovery
+from drkit.recovery.publish import keep_published
 from drkit.sources.kinds import (
     allow_writes,
     continuous_archives,
@@ -109,6 +110,9 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     if request.final:
         confirm("--final disconnects all clients of the databases and leaves the databases read-only")
 
+    # This precedes the point, which a new machine could not open with an outdated configuration.
+    keep_published(site, reporter=None)
+
     discovery = start_discovery(site.config, wait_for_api=True)
     available = discover_sources(discovery)
     sources = _select_scope(site.config, available, request.scope)
@@ -129,6 +133,7 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
         if request.final and report.has_failures:
             raise BackupFailed("the backup is incomplete, so it is not final", "fix the errors above and run it again")
 
+    keep_published(site, reporter)  # the backup may have created keys
     return report
 
 

@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from drkit.backup.linked_repositories import written_repositories
 from drkit.backup.source_retries import source_backoff
 from drkit.backup.vault_space import VaultSpace
 from drkit.common import process, watchdog
@@ -29,7 +28,7 @@ from drkit.common.watchdog import Watchdog
 from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall, TransferredSource
 from drkit.interfaces.source import DispensableSource, Source, UnavailableSource
 from drkit.vault.connection_budget import OPEN_SLOTS
-from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
+from drkit.vault.local_state import acquire_vault_lock, missing_repository_error, written_repositories
 from drkit.vault.site import Site
 
 _TRANSFERS_PER_MACHINE = 2

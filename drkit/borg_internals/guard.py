@@ -36,7 +36,8 @@ DESTROY_OPTION = "--force"
 """drkit gives it to ``borg delete`` only to delete the reserve, a repository that makes room on a full disk."""
 
 FIND_ARCHIVES = "find-archives"
-"""drkit's own command beside those of Borg; see ``find_archives.py``."""
+KEY_SLOTS = "key-slots"
+"""drkit's own commands beside those of Borg; see ``find_archives.py`` and ``key_slots.py``."""
 
 # The exit statuses of the guard's refusals. Borg 1.4 uses none of them.
 UNSUPPORTED_BORG_STATUS = 67
@@ -66,7 +67,7 @@ def main() -> None:
     # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
     sys.modules["pytest"] = None  # type: ignore[assignment]
     gc.disable()
-    is_own_command = sys.argv[2:3] == [FIND_ARCHIVES]
+    is_own_command = sys.argv[2:3] in ([FIND_ARCHIVES], [KEY_SLOTS])
     try:
         required_names.require_names(*required_names.GUARD)
         if is_own_command:
@@ -84,9 +85,10 @@ def main() -> None:
         Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
 
     if is_own_command:
-        from drkit.borg_internals import find_archives  # noqa: PLC0415 - needs the path above
+        from drkit.borg_internals import find_archives, key_slots  # noqa: PLC0415 - needs the path above
 
-        find_archives.main(request_fd=int(sys.argv[2]))
+        answer = find_archives.main if sys.argv[1] == FIND_ARCHIVES else key_slots.main
+        answer(request_fd=int(sys.argv[2]))
         return
 
     install_checks(command=sys.argv[1])

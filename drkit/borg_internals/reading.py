@@ -114,6 +114,21 @@ class SharedSession:
 
         yield BorgRepository(self._remote)
 
+    @contextmanager
+    def open_without_key(self, url: str, *, create: bool = False) -> Iterator[tuple[Any, str]]:
+        """Yield Borg's object for a repository, and its id in hex. Only a new session can ``create`` one."""
+        location = Location(url)
+        if location.proto != "ssh":
+            with _connect(url, lock_wait=1, lock=False, create=create) as objects:
+                yield objects, str(objects.id_str)
+            return
+
+        if self._remote is None:
+            self._remote = _connect(url, lock_wait=1, lock=False, create=create)
+            yield self._remote, str(self._remote.id_str)
+        else:
+            yield self._remote, bytes(self._remote.open(path=location.path, lock=False)).hex()
+
     def close(self) -> None:
         """End the session. The next ``open`` starts a new one."""
         if self._remote is not None:
@@ -212,11 +227,12 @@ class BorgArchive:
         self._archive.restore_attrs(item.path, item, fd=handle)
 
 
-def _connect(url: str, lock_wait: int, *, lock: bool) -> Any:
+def _connect(url: str, lock_wait: int, *, lock: bool, create: bool = False) -> Any:
     location = Location(url)
+    options: dict[str, Any] = {"lock_wait": lock_wait, "lock": lock, "create": create, "make_parent_dirs": create}
     if location.proto != "ssh":
-        return Repository(location.path, lock_wait=lock_wait, lock=lock)
-    return BatchingRepository(location, lock_wait=lock_wait, lock=lock, args=_NoOptions(debug_topics=[]))
+        return Repository(location.path, **options)
+    return BatchingRepository(location, **options, args=_NoOptions(debug_topics=[]))
 
 
 class _NoOptions(Namespace):

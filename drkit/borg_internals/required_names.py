@@ -82,7 +82,7 @@ AGENT = (
     Names("borg.patterns", uses=("parse_pattern",)),
     Names("borg.patterns:ShellPattern", uses=("match",)),
     Names("borg.remote", uses=("ARGS", "MSG", "MSGID"), patches=("Popen",)),
-    Names("borg.remote:RemoteRepository", uses=("close", "open")),
+    Names("borg.remote:RemoteRepository", uses=("close", "open", "save_key")),
     Names("borg.remote:RemoteRepository", uses=("get", "get_free_nonce", "get_many", "id_str", "list", "load_key")),
     Names("borg.remote:RemoteRepository", uses=("async_responses", "preload_ids", "stdin_fd", "stdout_fd")),
     Names("borg.remote:RemoteRepository", patches=("__enter__", "async_response", "preload", "put")),
@@ -90,7 +90,7 @@ AGENT = (
     Names("borg.remote:RemoteRepository.RPCError", uses=("exception_class", "exception_full", "get_message")),
     Names("borg.repository:Repository", uses=("get", "get_free_nonce", "get_many", "id_str", "list", "load_key")),
 )
-"""For each task of the volume agent, and for ``find_archives.py``."""
+"""For each task of the volume agent, and for ``find_archives.py`` and ``key_slots.py``."""
 
 AGENT_BACKUP = (
     Names("borg.archive:Archive", uses=("add_item", "id", "stats")),

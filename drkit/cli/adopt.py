@@ -14,7 +14,6 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
-from drkit.cli.restore_options import IdentityOption
 
 
 def add_to(app: typer.Typer) -> None:
@@ -23,22 +22,20 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
-def adopt(identity: IdentityOption = None, config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+def adopt(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Protect the restored cluster from this machine.
 
-    Points drkit.yaml at the nodes of the last restore, takes a backup, exports an escrow bundle, starts the schedule
+    Points drkit.yaml at the nodes of the last restore, takes a backup, publishes the keys, starts the schedule
     and verifies the backup. A restore that moves the traffic does this by itself. It is safe to repeat.
 
-    Without a restore, this machine takes over the configured cluster, for example from an opened bundle.
+    Without a restore, this machine takes over the configured cluster, for example after drkit keys open.
     """
     from drkit.common.config_location import find_config
-    from drkit.escrow.bundle import read_identity
     from drkit.restore.report_output import format_adoption
     from drkit.setup.adoption.adopt_cluster import adopt_cluster
 
-    key = read_identity(identity) if identity else None
     with reporter() as progress:
-        findings = adopt_cluster(find_config(config_file), key, progress)
+        findings = adopt_cluster(find_config(config_file), progress)
 
     failed = any(finding.is_failure for finding in findings)
     if as_json:

@@ -41,7 +41,7 @@ def copy(
 ) -> None:
     """Copy the newest backups to locked S3 buckets.
 
-    Also copies the escrow bundle, and the WAL and volumes if drkit.yaml asks for them. After an interruption, run it
+    Also copies the sealed keys, and the WAL and volumes if drkit.yaml asks for them. After an interruption, run it
     again to continue.
     """
     from drkit.copy.run import CopyRequest, copy_backups

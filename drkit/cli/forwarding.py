@@ -112,7 +112,7 @@ def _without_config(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def share_keys(config_file: Path | None) -> None:
-    """Copy changed keys, and the state of the escrow bundle, to the chart's Secrets. A failure is only a warning."""
+    """Copy changed keys to the chart's Secrets. A failure is only a warning."""
     from drkit.common.config_location import find_config
     from drkit.setup.chart.secrets import update_secrets
 

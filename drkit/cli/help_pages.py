@@ -34,7 +34,7 @@ _OPTION_GROUPS = {
         "Where to restore": "--to --kubeconfig --namespace --open-network",
         "Safety": "--plan --resume --strict --confirm --allow-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
-        "On a new machine": "--escrow --identity",
+        "On a new machine": "--recovery-key",
         "Rarely needed": "--from-vault --expect-point --no-adopt --manual-dns --no-save",
     },
     "rehearse": {

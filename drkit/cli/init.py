@@ -60,8 +60,8 @@ def init(
 ) -> None:
     """Set up backups of a cluster or of one PostgreSQL database.
 
-    Writes drkit.yaml, backs up, tests a restore, exports the keys, sends a test message, installs the schedule, and
-    shows the status. Run it again to add what is missing. Stores $HCLOUD_TOKEN, $NOTIFY_URL (an Apprise URL) and
+    Writes drkit.yaml, backs up, tests a restore, makes the recovery key, sends a test message, installs the schedule,
+    and shows the status. Run it again to add what is missing. Stores $HCLOUD_TOKEN, $NOTIFY_URL (an Apprise URL) and
     $PING_URL (a dead man's switch) in files; on a terminal, asks for them. Also stores $CLOUDFLARE_API_TOKEN.
     """
     from drkit.cli.init_dialog import TerminalDialog, show_result

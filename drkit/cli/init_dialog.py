@@ -60,6 +60,9 @@ class TerminalDialog:
         else:
             print_line(item)
 
+    def reveal(self, secret: str) -> None:
+        typer.echo(f"\n{secret}\n")
+
     def working(self) -> AbstractContextManager[Reporter]:
         return reporter()
 

@@ -1,8 +1,6 @@
-"""``drkit keys``: export, check, open, rotate.
+"""``drkit keys``: use and test the recovery key, and rotate keys.
 
-The *bundle* is the escrow bundle: one encrypted file with ``drkit.yaml`` and all keys. An *identity* is a private key
-that opens it. With the Helm chart, ``share_keys`` writes changed keys and the bundle's state to the cluster's Secrets.
-Without the chart, it does nothing.
+With the Helm chart, ``share_keys`` writes changed keys to the cluster's Secrets. Without the chart, it does nothing.
 """
 
 from __future__ import annotations
@@ -25,176 +23,162 @@ from drkit.cli.common import (
 )
 from drkit.cli.completion import complete_vaults
 from drkit.cli.forwarding import share_keys
-from drkit.common.clock import format_timestamp
-from drkit.common.text_format import printable, printable_message
+from drkit.cli.restore_options import RecoveryKeyOption
+from drkit.common.errors import UsageError
+from drkit.common.text_format import printable
 
-_BUNDLE_OPTION = typer.Option(
-    "--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its printout."
-)
-_IDENTITY_OPTION = typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key.")
+_ADDRESS_HELP = "Look here, and not at the key's addresses: the url of a locked copy, or of a vault that has moved."
+_IGNORE_AFTER_HELP = "After a break-in: ignore all that the bucket of --address received later."
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(3, 10, 11, 12, 13, 14), no_args_is_help=True)
     group.callback()(keys)
-    group.command("export", epilog=exit_codes_help(3, 10, 11, 12))(export)
-    group.command("check", epilog=exit_codes_help(10, 11, 12, 13))(check)
-    group.command("open", epilog=exit_codes_help(12, 13, 14))(open_)
+    group.command("check", epilog=exit_codes_help(3, 10, 11, 12, 13))(check)
+    group.command("open", epilog=exit_codes_help(10, 12, 13, 14))(open_)
+    group.command("publish", epilog=exit_codes_help(3, 10, 11, 12, 16))(publish)
+    group.command("repair", epilog=exit_codes_help(10, 11, 12, 16))(repair)
 
     rotate_group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(10, 11, 12), no_args_is_help=True)
     rotate_group.callback()(rotate)
     rotate_group.command("passphrase", epilog=exit_codes_help(10, 11, 12))(rotate_passphrase)
-    rotate_group.command("signing-key", epilog=exit_codes_help(12))(rotate_signing_key)
+    rotate_group.command("signing-key", epilog=exit_codes_help(10, 12))(rotate_signing_key)
+    rotate_group.command("recovery-key", epilog=exit_codes_help(10, 11, 12, 13))(rotate_recovery_key)
 
     group.add_typer(rotate_group, name="rotate")
     app.add_typer(group, name="keys")
 
 
 def keys() -> None:
-    """Export, verify and rotate the keys to the backups."""
-
-
-@handle_errors
-def export(
-    output: Annotated[
-        Path | None, typer.Option("--output", metavar="FILE", help="Default: CLUSTER.escrow.age, in this directory.")
-    ] = None,
-    printout: Annotated[
-        Path | None,
-        typer.Option(
-            "--printable", metavar="FILE.html", help="Write a page to print. Add --output to write the bundle too."
-        ),
-    ] = None,
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Export the configuration and keys as an encrypted bundle.
-
-    The bundle contains everything needed to restore from a new machine. Only escrow.recipients can decrypt it.
-    """
-    from drkit.common.clock import SystemClock
-    from drkit.escrow import export_bundle
-    from drkit.vault.site import read_own_config
-
-    config, file = read_own_config(config_file)
-    if output is None and printout is None:
-        output = export_bundle.default_bundle_path(config)
-
-    result = export_bundle.export_escrow(config, file, output, printout, SystemClock().now())
-    share_keys(config_file)
-
-    if as_json:
-        show_json(result)
-    else:
-        lines = [f"written: {printable(str(path))}" for path in (result.bundle, result.printable) if path is not None]
-        lines.append(f"items: {len(result.items)}, recipients: {len(result.recipients)}")
-        lines.append(f"SHA-256: {result.sha256}")
-
-        if result.missing:
-            lines.extend(_describe_missing(item.name, item.reason) for item in result.missing)
-            lines.append("next: provide what is not included, and export again")
-        else:
-            lines.append("next: test that it opens the vaults: drkit keys check --identity PRIVATE_KEY")
-            lines.append("then move the bundle and the private key off this machine, to two places")
-
-        print_lines(lines)
-
-    if result.missing:
-        raise typer.Exit(PARTIAL_FAILURE)
-
-
-def _describe_missing(name: str, reason: str) -> str:
-    return printable_message(f"NOT INCLUDED: {name}: {reason}")
+    """Test and use the recovery key, and rotate keys."""
 
 
 @handle_errors
 def check(
-    bundle: Annotated[Path | None, _BUNDLE_OPTION] = None,
-    identity: Annotated[Path | None, _IDENTITY_OPTION] = None,
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
+    recovery_key: RecoveryKeyOption = None, config_file: ConfigOption = None, as_json: JsonOption = False
 ) -> None:
-    """Verify that a bundle opens the vaults.
+    """Test that your recovery key opens the vaults.
 
-    Without --identity, only check that the last export is up to date.
+    This works on any machine. If the key is still in a file beside drkit.yaml, that file is then deleted.
     """
-    if identity is None:
-        _check_up_to_date(config_file, bundle, as_json=as_json)
-    else:
-        _check_opens_vaults(config_file, bundle, identity, as_json=as_json)
+    from drkit.cli.recovery_input import read_key
+    from drkit.setup.recovery_key import check_users_key
 
-
-def _check_up_to_date(config_file: Path | None, bundle: Path | None, *, as_json: bool) -> None:
-    from drkit.escrow.check_bundle import check_last_export
-    from drkit.vault.site import read_own_config
-
-    config, file = read_own_config(config_file)
-    result = check_last_export(config, file, bundle)
+    trial = check_users_key(read_key(recovery_key), recovery_key, config_file, reporter())
 
     if as_json:
-        show_json(result)
+        show_json(trial)
     else:
-        print_line(f"escrow: {printable_message(result.message)}")
-        print_line("decryption was not tested; run: drkit keys check --identity FILE")
+        print_line(f"the recovery key {trial.name} opens every vault; newest point: {trial.newest_point or 'none'}")
+    _exit_if_incomplete(trial.missing)
 
 
-def _check_opens_vaults(config_file: Path | None, bundle: Path | None, identity: Path, *, as_json: bool) -> None:
-    from drkit.escrow.bundle import read_identity
-    from drkit.escrow.check_bundle import last_bundle_file, verify_bundle
-    from drkit.vault.site import read_own_config
-
-    if bundle is None:
-        config, _ = read_own_config(config_file)
-        bundle = last_bundle_file(config)
-
-    verified = verify_bundle(bundle, read_identity(identity))
-    share_keys(config_file)
-
-    if as_json:
-        show_json(verified)
-        return
-
-    print_line(f"decrypted the bundle created at {format_timestamp(verified.created)}")
-    for result in verified.vaults:
-        point = f" ({result.point})" if result.point else ""
-        print_line(printable_message(f"vault {result.vault}: {result.message}{point}"))
-    print_lines(_describe_missing(item.name, item.reason) for item in verified.missing)
+def _exit_if_incomplete(missing: tuple[str, ...]) -> None:
+    if missing:
+        reporter().warn(f"a new machine would not get {', '.join(missing)}; provide that, then: drkit keys publish")
+        raise typer.Exit(PARTIAL_FAILURE)
 
 
 @handle_errors
 def open_(
-    bundle: Annotated[Path, _BUNDLE_OPTION],
-    identity: Annotated[Path, _IDENTITY_OPTION],
     into: Annotated[
         Path,
         typer.Option(
             "--output", metavar="DIR", help="Directory to create. Use /dev/shm/… to keep the keys off the disk."
         ),
     ],
+    recovery_key: RecoveryKeyOption = None,
+    address: Annotated[str, typer.Option(metavar="URL", help=_ADDRESS_HELP)] = "",
+    ignore_after: Annotated[str, typer.Option(metavar="TIME", help=_IGNORE_AFTER_HELP)] = "",
+    allow_data_loss: Annotated[
+        bool, typer.Option("--allow-data-loss", help="Use a configuration that was rolled back.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Decrypt a bundle's drkit.yaml and keys into a directory.
+    """Fetch drkit.yaml and all keys with the recovery key.
 
-    This is the first step of a recovery on a new machine. The files are written unencrypted.
+    The files are written unencrypted. A bucket needs $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY; on a terminal,
+    drkit asks for them.
     """
-    from drkit.escrow.bundle import README, read_identity
-    from drkit.escrow.open_bundle import open_escrow
+    from drkit.cli.recovery_input import read_bucket_login, read_key
+    from drkit.common.clock import SystemClock
+    from drkit.common.user_time import parse_user_time
+    from drkit.recovery.commands import configured_commands
+    from drkit.recovery.fetch import FetchRequest, fetch_configuration
+    from drkit.recovery.install import install
+    from drkit.recovery.key import Address
+    from drkit.recovery.trial import require_not_rolled_back
 
-    opened = open_escrow(bundle, read_identity(identity), into)
+    place = Address.parse(address) if address else None
+    if ignore_after and not (place and place.is_bucket):
+        raise UsageError("--ignore-after: only a bucket keeps earlier versions", "add --address with its url")
+    try:
+        limit = parse_user_time(ignore_after, SystemClock().now()) if ignore_after else None
+    except ValueError as error:
+        raise UsageError(f"--ignore-after {ignore_after}: {error}") from error
+
+    key = read_key(recovery_key)
+    request = FetchRequest(key=key, address=place, bucket_login=read_bucket_login, ignore_after=limit)
+    opened = fetch_configuration(request, reporter())
+    if not allow_data_loss:
+        require_not_rolled_back(opened)
+
+    commands = configured_commands(opened.config, opened.files)
+    install(opened, into)
+
     if as_json:
-        show_json(opened)
+        show_json({"directory": into, "files": sorted(opened.files), "runs": commands})
         return
 
-    for command in opened.runs:
-        print_line(f"check that you trust what the bundle runs: {printable(command)}")
-
+    print_lines(f"check that you trust what it runs: {printable(command)}" for command in commands)
     print_line(f"written, unencrypted: {printable(str(into))}")
-    print_line(f"next: read {printable(str(into / README))}, then run in that directory: drkit points")
+    print_line("next, in that directory: drkit points")
+
+
+@handle_errors
+def publish(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Seal drkit.yaml and all keys for the recovery key now.
+
+    Each backup does this by itself after a change. If another machine has done it so far, this one takes over.
+    """
+    from drkit.setup.recovery_key import publish_everywhere
+    from drkit.vault.site import open_site
+
+    sealed = publish_everywhere(open_site(config_file, uses_records=True), reporter())
+    share_keys(config_file)
+
+    if as_json:
+        show_json({"number": sealed.number, "files": sorted(sealed.files), "missing": sealed.missing})
+    else:
+        print_line("the recovery key opens the current configuration")
+    _exit_if_incomplete(sealed.missing)
+
+
+@handle_errors
+def repair(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Restore the overwritten Borg key of a vault or a volume.
+
+    The sealed configuration has a copy of each. A repository that opens is not changed.
+    """
+    from drkit.recovery import publish as publishing
+    from drkit.recovery.borg_keys import repair_borg_keys
+    from drkit.recovery.key import require_record
+    from drkit.vault.site import open_site
+
+    site = open_site(config_file)
+    record = require_record(site.file)
+    sealed = publishing.publish(site, record, publishing.Effort.COMPARE)
+    repaired = list(repair_borg_keys(site, sealed, record, reporter()))
+
+    if as_json:
+        show_json({"repaired": repaired})
+    else:
+        print_lines([f"repaired: {printable(url)}" for url in repaired] or ["found no key to repair"])
 
 
 def rotate() -> None:
-    """Change a passphrase or the signing key.
+    """Change a passphrase, the signing key or the recovery key.
 
     An interrupted rotation keeps both the old and the new secret. Run the command again to finish it.
     """
@@ -213,11 +197,9 @@ def rotate_passphrase(
     Other vaults that use the same passphrase file are changed too.
     """
     from drkit.common.config_location import find_config
-    from drkit.config.loader import load_config
-    from drkit.escrow.key_rotation import replace_passphrase
+    from drkit.setup.key_rotation import replace_passphrase
 
-    config = load_config(find_config(config_file))
-    changed_vaults = replace_passphrase(config, vault, reporter())
+    changed_vaults = replace_passphrase(find_config(config_file), vault, reporter())
     share_keys(config_file)
 
     if as_json:
@@ -226,7 +208,7 @@ def rotate_passphrase(
 
     names = ", ".join(changed_vaults) or "no vault, there is no repository yet"
     print_line(f"the new passphrase opens: {names}")
-    print_line("copy it to every other machine that uses these vaults, then export a new bundle: drkit keys export")
+    print_line("copy it to every other machine that uses these vaults; the recovery key stays the same")
 
 
 @handle_errors
@@ -236,7 +218,7 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
     Recovery points signed with the old key remain trusted. After a theft, see `drkit runbook drkit-machine-stolen`.
     """
     from drkit.common.config_location import find_config
-    from drkit.escrow.key_rotation import replace_signing_key
+    from drkit.setup.key_rotation import replace_signing_key
 
     rotation = replace_signing_key(find_config(config_file), reporter())
     share_keys(config_file)
@@ -248,4 +230,31 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
     print_line(
         f"recovery points are signed with {rotation.new} from now on; {rotation.old} stays trusted for older ones"
     )
-    print_line("add the new key to trusted_keys on every other machine, then export a new bundle: drkit keys export")
+    print_line("add the new key to trusted_keys on every other machine; the recovery key stays the same")
+
+
+@handle_errors
+def rotate_recovery_key(
+    upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add its login to the vault's host.")] = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Make a new recovery key, and retire the present one.
+
+    You do not need the present one. If a thief has it, see `drkit runbook drkit-machine-stolen` instead.
+    """
+    from drkit.cli.init_dialog import TerminalDialog
+    from drkit.setup.lock import lock_setup
+    from drkit.setup.recovery_key import make_recovery_key
+    from drkit.vault.site import read_own_config
+
+    _, file = read_own_config(config_file)
+    dialog = TerminalDialog(as_json=as_json)
+    with lock_setup(file, "drkit keys rotate recovery-key", reporter()):
+        steps = list(make_recovery_key(file, dialog, upload=upload_keys))
+    share_keys(config_file)
+
+    for step in steps:
+        dialog.show(step)
+    if as_json:
+        show_json({"steps": steps})

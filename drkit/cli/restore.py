@@ -1,13 +1,13 @@
 """``drkit restore``, ``extract`` and ``teardown``.
 
-On a new machine, ``--escrow`` takes the configuration and the keys from an encrypted bundle. A restore that has moved
+On a new machine, the recovery key fetches the configuration and the other keys. A restore that has moved
 the traffic ends with the *adoption*: drkit points ``drkit.yaml`` at the new cluster, and backs that up.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import os
+import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -30,11 +30,9 @@ from drkit.cli.common import (
 from drkit.cli.restore_options import (
     AllowDataLossOption,
     AtOption,
-    EscrowOption,
     ExpectPointOption,
     FromVaultOption,
     GiveUpOption,
-    IdentityOption,
     KubeconfigOption,
     ManualDnsOption,
     ModeOption,
@@ -47,6 +45,7 @@ from drkit.cli.restore_options import (
     PathOption,
     PlanOption,
     PointOption,
+    RecoveryKeyOption,
     ReplaceOption,
     ResumeOption,
     StrictOption,
@@ -60,6 +59,7 @@ from drkit.cli.restore_options import (
     parse_restore_time,
     parse_taken,
 )
+from drkit.common.config_location import config_candidates
 from drkit.common.config_option import resuming_with
 from drkit.common.errors import UsageError
 
@@ -99,8 +99,7 @@ def restore(
     old_is_dead: OldIsDeadOption = False,
     switch_off: SwitchOffOption = False,
     manual_dns: ManualDnsOption = False,
-    escrow: EscrowOption = None,
-    identity: IdentityOption = None,
+    recovery_key: RecoveryKeyOption = None,
     no_adopt: NoAdoptOption = False,
     no_save: NoSaveOption = False,
     confirm: ConfirmOption = "",
@@ -109,10 +108,12 @@ def restore(
 ) -> None:
     """Restore a cluster or databases and verify the result."""
     started = time.monotonic()  # the duration that the report shows (the RTO) counts from here
-    if escrow:  # before the imports, which take seconds on a new machine
-        if config_file:
-            raise UsageError("--escrow and --config cannot be combined")
-        reporter().note(f"opening {escrow}")
+    if recovery_key and config_file:
+        raise UsageError("--recovery-key and --config cannot be combined")
+
+    uses_key = recovery_key is not None or (config_file is None and _is_new_machine())
+    if uses_key:  # before the imports, which take seconds on a new machine
+        reporter().note("fetching drkit.yaml with the recovery key")
 
     from drkit.cluster.nodes.owner_keys import offering_owner_keys
     from drkit.restore.request_checks import check_options, check_refill_options
@@ -145,21 +146,18 @@ def restore(
     ctx.with_resource(offering_owner_keys())  # machines that the owner has just set up do not know drkit's key
     has_target = bool(to or kubeconfig)
 
-    # If the restore fails, the hint that suggests --resume gets these options too.
-    ctx.with_resource(resuming_with(_options_for_resume(escrow, identity, no_adopt=no_adopt)))
+    # If the restore fails, the hint that suggests --resume gets this option too.
+    ctx.with_resource(resuming_with(["--no-adopt"] if no_adopt else []))
     with ExitStack() as stack:
-        key = None
-        if escrow:
-            from drkit.cli.restore_escrow import open_configuration, open_identity
+        if uses_key:
+            from drkit.cli.recovery_input import open_configuration, read_key
 
-            key = open_identity(escrow, identity)
-            restores_nothing = plan or not has_target  # then the bundle's keys must not stay on this machine
-            config_file = open_configuration(escrow, key, confirm, stack, temporary=restores_nothing)
-            repeat_config_in_hints(ctx, None if restores_nothing else config_file)
-        elif identity:
-            from drkit.escrow.bundle import read_identity
+            key = read_key(recovery_key)
+            started = time.monotonic()  # the user may have needed a while to find the key
 
-            key = read_identity(identity)
+            temporary = plan or not has_target  # nothing is restored, so no key may stay on this machine
+            config_file = open_configuration(key, confirm, stack, temporary=temporary, allow_rollback=allow_data_loss)
+            repeat_config_in_hints(ctx, None if temporary else config_file)
 
         if not has_target:
             raise missing_target_error(config_file)
@@ -173,25 +171,14 @@ def restore(
 
         report = run_restore(site, request, confirm, resume=resume, kubeconfig=kubeconfig)
         if not no_adopt:
-            report = adopt_if_due(site, report, key)
+            report = adopt_if_due(site, report)
         show_report(report, as_json=as_json)
 
 
-def _options_for_resume(escrow: Path | None, identity: Path | None, *, no_adopt: bool) -> list[str]:
-    """Return the options that the user has to repeat with ``--resume``, because the restore does not record them."""
-    options = []
-    if escrow and _can_be_read_again(escrow):
-        options += ["--escrow", str(escrow)]
-    if identity and _can_be_read_again(identity):
-        options += ["--identity", str(identity)]
-    if no_adopt:
-        options.append("--no-adopt")
-    return options
-
-
-def _can_be_read_again(path: Path) -> bool:
-    is_descriptor = path == Path("/dev/stdin") or path.is_relative_to("/dev/fd")
-    return os.path.isfile(path) and not is_descriptor  # noqa: PTH113 - Path.is_file raises in an unreadable directory
+def _is_new_machine() -> bool:
+    """Return whether there is no configuration, and a user who can paste the recovery key."""
+    has_terminal = sys.stdin is not None and sys.stdin.isatty()
+    return has_terminal and not any(path.is_file() for path in config_candidates())
 
 
 def _open_for_restore(config_file: Path | None, from_vault: str, started: float) -> Site:

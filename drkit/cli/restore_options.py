@@ -83,9 +83,6 @@ ExpectPointOption = Annotated[
     list[str] | None,
     typer.Option(metavar="ID", help="Stop unless the vaults have this point: detects a rollback; may be repeated."),
 ]
-IdentityOption = Annotated[
-    Path | None, typer.Option("--identity", metavar="FILE", help="The private key that opens the escrow bundle.")
-]
 PlanOption = Annotated[bool, typer.Option("--plan", help="Only show the steps. Exit with 16 if they would be refused.")]
 StrictOption = Annotated[
     bool, typer.Option("--strict", help="Restore a database completely or not at all, instead of exiting with 3.")
@@ -116,8 +113,9 @@ SwitchOffOption = Annotated[
 ManualDnsOption = Annotated[
     bool, typer.Option("--manual-dns", help="List the DNS records to change, and contact no DNS provider.")
 ]
-EscrowOption = Annotated[
-    Path | None, typer.Option(metavar="BUNDLE", help="Take drkit.yaml and all keys from this escrow bundle.")
+RecoveryKeyOption = Annotated[
+    Path | None,
+    typer.Option("--recovery-key", metavar="FILE", help="Read the recovery key from a file, and do not ask."),
 ]
 KubeconfigOption = Annotated[
     Path | None,

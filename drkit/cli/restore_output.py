@@ -18,7 +18,6 @@ from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 from drkit.common.values import to_document
-from drkit.escrow.bundle import Identity
 from drkit.restore import run
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import PlanPreview, RestoreReport
@@ -178,10 +177,10 @@ def _counted(name: str, count: int) -> str:
     return f"{name} ({count} nodes)" if count > 1 else name
 
 
-def adopt_if_due(site: Site, report: RestoreReport, identity: Identity | None) -> RestoreReport:
+def adopt_if_due(site: Site, report: RestoreReport) -> RestoreReport:
     """After a rebuild, point ``drkit.yaml`` at the new cluster and back that up.
 
-    Return the report with the result. ``identity`` is the private key of the escrow bundle, if the user gave one.
+    Return the report with the result.
     """
     # If the user has to do something first, the finding has another hint, and so does not equal NOT_ADOPTED.
     if NOT_ADOPTED not in report.adoption:
@@ -190,7 +189,7 @@ def adopt_if_due(site: Site, report: RestoreReport, identity: Identity | None) -
     from drkit.setup.adoption.adopt_cluster import adopt_after_restore
 
     with reporter() as progress:
-        return adopt_after_restore(site.file, report, identity, progress)
+        return adopt_after_restore(site.file, report, progress)
 
 
 def show_report(report: RestoreReport, *, as_json: bool) -> None:

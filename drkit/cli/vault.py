@@ -167,7 +167,7 @@ def _accept_risks(config_file: Path | None, names: list[str], *, plan: bool, rev
     site = open_site(config_file, uses_records=True)
     result: dict[str, object]
     if revoke:
-        revoke_risks(site, names)
+        revoke_risks(site, names, reporter())
         result = {"revoked": names}
         lines = [f"no longer accepted: {name}" for name in names]
     elif plan or names == [RISK]:
@@ -213,4 +213,4 @@ def _print_losses(report: LossReport) -> None:
     elif ROLLBACK in causes:
         print_line("next: drkit verify, then drkit backup")
     elif REPLACED in causes:
-        print_line("next: drkit backup, then drkit keys export")
+        print_line("next: drkit backup")

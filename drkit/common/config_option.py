@@ -4,7 +4,7 @@ After ``drkit status --config shop.yaml``, the hint "run: drkit backup" becomes 
 
 Hints are written without the option. The command line opens a ``suggesting_config`` block for the entire command, and
 the functions that print for people call ``add_config_option``. JSON stays unchanged.
-A command that resumes a restore also gets the options of the first attempt, such as ``--escrow``.
+A command that resumes a restore also gets the options of the first attempt, such as ``--no-adopt``.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from drkit.common.text_format import printable
 
 _CHANGE_OF_DIRECTORY = re.compile(r"(?<![^\s`])cd ")
 """The word ``cd`` at the start of the text, or after white space or a backtick."""
-_NAMES_A_FILE = re.compile(r"[^\n;,&|`]* --(?:config|escrow)\b")
-"""The arguments of a command that already has ``--config`` or ``--escrow``."""
+_NAMES_A_FILE = re.compile(r"[^\n;,&|`]* --(?:config|recovery-key)\b")
+"""The arguments of a command that already has ``--config`` or ``--recovery-key``."""
 _RESUME = re.compile(r"drkit restore --(?:to|kubeconfig) (?:'[^']*'|\S+) --resume")
 
 
@@ -45,7 +45,7 @@ def suggesting_config(file: Path, commands: Mapping[str, bool]) -> Iterator[None
     """Make ``add_config_option`` add ``file``.
 
     Args:
-        commands: every command, such as ``drkit keys export``, and whether it accepts ``--config``.
+        commands: every command, such as ``drkit keys publish``, and whether it accepts ``--config``.
     """
     _active.append(_Suggestion(file, commands))
     try:
@@ -101,6 +101,6 @@ def _add_to_commands(text: str, suggestion: _Suggestion) -> str:
         quoted_file = printable(shlex.quote(str(suggestion.file)))
         return f"{command} --config {quoted_file}"
 
-    # The longest comes first, so that "drkit keys export" is not taken for "drkit keys".
+    # The longest comes first, so that "drkit keys publish" is not taken for "drkit keys".
     any_command = "|".join(sorted(suggestion.accepts_config, key=len, reverse=True))
     return re.sub(rf"(?<![\w/-])(?:{any_command})(?![\w-])", add_option, text)

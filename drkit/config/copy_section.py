@@ -43,7 +43,7 @@ class CopyConfig(Model):
     secret_key: Secret
     """The secret of the S3 access key."""
     age_key: Secret = Secret(file=Path("copies.key"))
-    """The age key with which drkit reads the copies. drkit creates the file. ``escrow.recipients`` can read too."""
+    """The age key with which drkit reads the copies. drkit creates the file. The recovery key opens them too."""
     keep: Annotated[Seconds, Field(ge=2 * 86400)] = 30 * 86400.0
     """How long each copy is locked, from two days to a year. Not even the bucket's owner can shorten a lock."""
     wal: bool = False

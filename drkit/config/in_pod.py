@@ -36,8 +36,8 @@ DATABASES_SIGNING_KEY = "signing_key.databases"
 """Replaces ``signing_key`` in the pod that backs up the databases."""
 AUTHORITIES_KEY = "authorities.pem"
 """The chart names this file in ``SSL_CERT_FILE``. The image's public authorities stay trusted."""
-BUNDLE_KEY = "escrow.age"
-"""Holds the escrow bundle."""
+RECOVERY_RECORD_KEY = "recovery.json"
+"""Holds what drkit keeps of the recovery key. It decrypts no secret."""
 
 UPDATE_HINT = "update drkit in the cluster: drkit init, then helm upgrade"
 

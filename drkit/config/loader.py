@@ -190,10 +190,11 @@ def _written_value(document: Any, key_path: KeyPath) -> Any:
 def with_trusted_key(text: str, key: str) -> str:
     """Return a valid configuration's text with ``key`` added to ``trusted_keys``, leaving other lines unchanged."""
     document, _ = _load_round_trip(text)
-    if TRUSTED_KEYS not in document:
+    is_like_json = document.fa.flow_style()
+    if TRUSTED_KEYS not in document and not is_like_json:
         return f'{text.rstrip()}\n{TRUSTED_KEYS}:\n  - "{key}"\n'
 
-    keys = document[TRUSTED_KEYS]
+    keys = document.get(TRUSTED_KEYS)
     if not keys:
         return edit_config(text, {(TRUSTED_KEYS,): [key]})
 

@@ -42,7 +42,6 @@ from drkit.config.sections import (
     Database,
     DrillsConfig,
     DsnDatabase,
-    EscrowConfig,
     LiveTarget,
     Model,
     NotifyConfig,
@@ -114,7 +113,6 @@ class Config(Model):
     rehearsal: RehearsalConfig = RehearsalConfig()
     schedule: ScheduleConfig = ScheduleConfig()
     kubernetes: KubernetesConfig | None = None
-    escrow: EscrowConfig = EscrowConfig()
     notify: NotifyConfig = NotifyConfig()
     metrics: MetricsConfig = MetricsConfig()
     web: WebConfig = WebConfig()

@@ -1,6 +1,6 @@
 """Find the settings that refer to a secret or a key file, without reading any of them.
 
-drkit collects them for the escrow bundle, an encrypted file with all keys, and for the Kubernetes Secrets of the Helm
+drkit collects them for the configuration that the recovery key opens, and for the Kubernetes Secrets of the Helm
 chart. Both store each value under the name of its setting, such as ``vaults.cluster.passphrase``.
 """
 

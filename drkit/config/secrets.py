@@ -23,9 +23,13 @@ if TYPE_CHECKING:
 
 ENVIRONMENT_FILE = "/etc/drkit/environment"
 """The file from which the systemd service reads its environment variables."""
+NEXT_SUFFIX = ".next"
+"""Added to the name of a secret's file, for the new secret while a rotation is under way."""
+PREVIOUS_SUFFIX = ".before"
+"""Added to the name of a passphrase's file, for the earlier passphrases, one on each line."""
 _COMMAND_SECONDS = 60.0
 _LOST_CREDENTIAL_HINT = (
-    "restore the saved passphrase, or open your escrow bundle with drkit keys open: a new passphrase does not "
+    "restore the saved passphrase, or get it with `drkit keys open --output DIR`: a new passphrase does not "
     "open existing backups. Only before the first backup, choose a random one (file mode 0600)"
 )
 
@@ -66,6 +70,18 @@ def fetch(secret: Secret, name: str) -> str:
         raise ConfigurationError(f"{name}: {origin} is empty; expected a secret", hint)
 
     return register_secret(value)
+
+
+def fetch_beside(secret: Secret, suffix: str) -> str:
+    """Return what a rotation keeps beside a secret's file, or an empty string if there is nothing to read."""
+    if secret.file is None:
+        return ""
+
+    try:
+        text = Path(f"{secret.file.resolve()}{suffix}").read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError):
+        return ""
+    return register_secret(text.rstrip("\r\n"))
 
 
 def _from_file(path: Path, name: str) -> str:

@@ -388,13 +388,6 @@ class DrillsConfig(Model):
         return self
 
 
-class EscrowConfig(Model):
-    """The encrypted file with all keys that ``drkit keys export`` writes."""
-
-    recipients: list[Annotated[str, Field(pattern=r"^(age1[0-9a-z]+|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?)$")]] = []
-    """The age or SSH public keys whose owners can decrypt the bundle, as in ``age -r``."""
-
-
 class NotifyConfig(Model):
     """Notification settings. The URLs are secrets, because most contain a token."""
 

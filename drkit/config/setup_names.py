@@ -2,7 +2,7 @@
 
 A *setup* is a ``drkit.yaml`` with its vaults. Each command that uses the local records checks the name first.
 
-Records of verifications, jobs, notifications, drills and escrow are stored under that name, so one setup would report
+Records of verifications, jobs, notifications and drills are stored under that name, so one setup would report
 the other's results. The first configuration that is backed up owns the name. Configurations with a vault in common are
 variants of one setup, and share the records on purpose.
 """

@@ -1,10 +1,10 @@
-"""``drkit copy``: copy the newest backups, the WAL and the escrow bundle from the vaults to locked buckets.
+"""``drkit copy``: copy the newest backups, the WAL and the sealed configuration from the vaults to locked buckets.
 
-Each *subject* (one recovery point, some WAL, or the bundle) is an upload of its own. Its files are stored first, and
-then a signed *index* that names them. Readers start from the indexes, so an interrupted upload is invisible to them.
+Each *subject* (one recovery point, some WAL, or the configuration) is an upload of its own. Its files come first,
+and then a signed *index* that names them. Readers start from the indexes, so they do not see an interrupted upload.
 
 S3 Object Lock keeps a subject from being deleted for the time in the setting ``keep``. One that is still needed is
-uploaded again, under a new lock: a point or the bundle after 12 hours, and WAL when its lock is half over.
+uploaded again, under a new lock: a point or the configuration after 12 hours, and WAL when its lock is half over.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 
+import pyrage
 from pydantic import Field, computed_field
 
 from drkit.common import process, state
@@ -35,9 +36,10 @@ from drkit.common.text_format import format_size
 from drkit.common.values import Timestamp, Value
 from drkit.config.copy_section import CopyConfig
 from drkit.config.sections import WAL
-from drkit.escrow import bundle
-from drkit.escrow.export_bundle import read_exported_bundle
 from drkit.interfaces.continuous_archive import ArchivedPart
+from drkit.recovery.key import read_record
+from drkit.recovery.publish import Effort, keep_published, last_publication
+from drkit.recovery.store import bucket_directory
 from drkit.sources.kinds import continuous_archives, expected_sources_if_any, linked_kind_of
 from drkit.vault.copies.index import PASSPHRASE_FILE, CopiedArchive, CopyIndex, Pieces, RepositoryFiles
 from drkit.vault.copies.stored import StoredCopy
@@ -50,7 +52,7 @@ from drkit.vault.points.model import Point, SourceArchives
 from drkit.vault.points.selection import select_newest
 from drkit.vault.site import Site
 
-ESCROW = "escrow"
+CONFIGURATION = "configuration"
 _SAME_RUN = timedelta(hours=12)
 """What was copied so recently is not copied again."""
 _LOCK_SECONDS = 600.0
@@ -74,7 +76,7 @@ class CopyRequest:
 
 
 class CopiedItem(Value):
-    """A point's id, ``wal`` or ``escrow``, and the bytes that this run has uploaded of it."""
+    """A point's id, ``wal`` or ``configuration``, and the bytes that this run has uploaded of it."""
 
     subject: str
     sent: int
@@ -128,6 +130,18 @@ def copy_backups(site: Site, request: CopyRequest, clock: Clock, reporter: Repor
             results[copy.name] = _CopyRun(site, copy, signer, clock, reporter).run(only_wal=request.only_wal)
 
     return CopyReport(copies=results)
+
+
+def copy_configuration(site: Site, clock: Clock, reporter: Reporter) -> list[DrkitError]:
+    """Give each copy the sealed configuration that was just published, and return the errors."""
+    signer = signing.existing_signer(site.config) if site.copies else None
+    if signer is None:
+        return []
+
+    errors = []
+    for copy in site.copies.values():
+        errors += _CopyRun(site, copy, signer, clock, reporter).update_configuration()
+    return errors
 
 
 def _requested_copies(site: Site, request: CopyRequest) -> list[StoredCopy]:
@@ -203,6 +217,14 @@ class _CopyRun:
         problems = [error.message for error in self._errors]
         return CopyResult(items=self._items, problems=problems, errors=self._errors)
 
+    def update_configuration(self) -> list[DrkitError]:
+        """Copy only the sealed configuration, and return the errors."""
+        with self._collecting_errors():
+            self._prepare()
+            self._copy_configuration(Effort.IF_CHANGED)
+
+        return self._errors
+
     def _prepare(self) -> None:
         """Test that the bucket enforces locks, create the encryption key if it is missing, and read the indexes."""
         if self._copy.settings.ignore_after:
@@ -218,15 +240,16 @@ class _CopyRun:
         self._indexes = [index for index in indexes if index.key not in self._damaged]
 
     def _copy_everything(self) -> None:
+        # This comes first, because it has the keys that open all the rest.
+        with self._collecting_errors():
+            self._copy_configuration(Effort.COMPARE)
+
         with self._collecting_errors():
             self._copy_points()
 
         if self._copy.settings.wal:
             with self._collecting_errors():
                 self._copy_wal()
-
-        with self._collecting_errors():
-            self._copy_escrow()
 
         # Nothing that is due depends on the damaged indexes any more, so they count as replaced.
         if self._damaged and not self._errors:
@@ -372,24 +395,25 @@ class _CopyRun:
         archive_id = archive_ids[name]
         return CopiedArchive(vault=entry.vault, name=name, archive_id=archive_id, comment=part.comment, files=files)
 
-    # The escrow bundle
+    # The sealed configuration
 
-    def _copy_escrow(self) -> None:
-        content = read_exported_bundle(self._site.config, self._site.file)
-        if not content:
-            raise PreflightFailed(
-                f"copy {self._copy.name} has no escrow bundle: none was exported here since the copy was configured",
-                "drkit keys export, then drkit copy",
-            )
+    def _copy_configuration(self, effort: Effort) -> None:
+        keep_published(self._site, self._reporter, effort)
 
-        sha256 = hashlib.sha256(content).hexdigest()
-        if self._report_if_current(ESCROW, partial(_has_bundle, sha256)):
+        record = read_record(self._site.file)
+        text = last_publication(record).read().text if record else ""
+        if record is None or not text:
+            message = f"no recovery key opens copy {self._copy.name}: no configuration is published"
+            raise PreflightFailed(message, "drkit init")
+
+        content = f"{text}\n".encode()
+        if self._report_if_current(CONFIGURATION, partial(_has_configuration, hashlib.sha256(content).hexdigest())):
             return
 
-        upload = self._start(ESCROW)
+        upload = self._start(CONFIGURATION)
         name = archive_names.new_point_id(self._clock.now())
-        piece = upload.add_encrypted(f"{ESCROW}/{name}.escrow.age", content)
-        self._seal(ESCROW, upload, escrow=piece)
+        piece = upload.add_encrypted(f"{bucket_directory(record)}{name}.age", content)
+        self._seal(CONFIGURATION, upload, configuration=piece)
 
     # For all subjects
 
@@ -424,7 +448,8 @@ class _CopyRun:
         return True
 
     def _start(self, subject: str) -> CopyUpload:
-        recipients = bundle.parse_recipients(self._site.config.escrow.recipients)
+        record = read_record(self._site.file)
+        recipients = [pyrage.x25519.Recipient.from_str(record.recipient)] if record else []
         return CopyUpload(self._copy, subject, recipients, self._clock.now())
 
     def _seal(self, subject: str, upload: CopyUpload, **contents: object) -> None:
@@ -438,8 +463,8 @@ def _has_sources(point_id: str, sources: Iterable[SourceEntry], index: CopyIndex
     return index.point == point_id and {source.name for source in sources} <= set(index.sources)
 
 
-def _has_bundle(sha256: str, index: CopyIndex) -> bool:
-    return index.escrow is not None and index.escrow.sha256 == sha256
+def _has_configuration(sha256: str, index: CopyIndex) -> bool:
+    return index.configuration is not None and index.configuration.sha256 == sha256
 
 
 class _PointContents:

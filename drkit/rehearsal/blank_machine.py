@@ -1,54 +1,67 @@
-"""Restore with no more than a new machine would have after a disaster: the escrow bundle, and the vaults.
+"""Restore with no more than a new machine would have after a disaster: the recovery key, and the vaults.
 
-The user keeps the bundle and its private key elsewhere. So its files are collected again, as an export does, and
-``drkit status`` reports if they differ from the exported ones. The cache is empty, because it could hide a damaged
-vault. The journal stays in this machine's state directory, where the next process finds it after a kill.
+Only the user has that key. So drkit reads the sealed configuration with the key's login, verifies it, and compares it
+with this machine's files, which then take the place of the decrypted ones. The cache is empty, because it could hide a
+damaged vault. The journal stays in this machine's state directory, where the next process finds it after a kill.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import NamedTuple
 
 from drkit.cluster.nodes.runtime import runtime_cache
 from drkit.common import state
-from drkit.config.loader import read_config_text
-from drkit.escrow.bundle import CONFIG
-from drkit.escrow.collect_keys import collect_key_material
-from drkit.escrow.export_bundle import needed_to_restore
-from drkit.escrow.open_bundle import extract_files
-from drkit.vault.site import Site, open_site
-
-_MEMORY = Path("/dev/shm")  # noqa: S108 - only a private directory is created in it
+from drkit.recovery.check import UNSTORED, check_recovery
+from drkit.recovery.collect import collect_configuration
+from drkit.recovery.publish import keep_published
+from drkit.recovery.sealed import CONFIG
+from drkit.recovery.trial import site_in_memory
+from drkit.vault.site import Site
 
 
 class BlankMachine(NamedTuple):
-    """The site to restore from, and the settings whose secrets a bundle cannot include."""
+    """The site to restore from, and what a real new machine would not have."""
 
     site: Site
-    missing: tuple[str, ...] = ()
+    untested: tuple[str, ...] = ()
 
 
 @contextmanager
 def blank_machine(site: Site, *, from_vault: str) -> Iterator[BlankMachine]:
-    """Yield the site as ``drkit restore --escrow`` would open it. During the block, the process has an empty cache.
+    """Yield the site as the recovery key would open it. During the block, the process has an empty cache.
 
     Raises:
-        DrkitError: a vault cannot be reached or opened.
+        ConfigurationError: a passphrase cannot be read.
     """
-    # A pod has nothing but the keys in its Secrets. With --from-vault, another vault may be unable to export its key.
-    if site.config.is_in_pod or from_vault:
+    # With --from-vault, the vault that the key leads to may be lost.
+    untested = [] if from_vault else _test_recovery_key(site)
+
+    if site.config.is_in_pod:  # it has nothing but the keys in its Secrets
         with _empty_cache():
-            yield BlankMachine(site)
+            yield BlankMachine(site, tuple(untested))
         return
 
-    material = collect_key_material(site.config, read_config_text(site.file))
+    local = collect_configuration(site, run_commands=True)
+    contents = {name: file.content for name, file in local.files.items() if file.content is not None}
+    untested += [f"a machine without {name}: drkit cannot seal it" for name in local.missing_besides(contents)]
 
-    with state.workspace(_MEMORY) as directory, _empty_cache():
-        extract_files({item.file: item.content for item in material.items}, directory / "escrow")
-        yield BlankMachine(open_site(directory / "escrow" / CONFIG), needed_to_restore(material.missing))
+    files = {path: contents[name] for name, path in local.paths.items() if name in contents}
+    files[CONFIG] = local.portable_text(contents).encode()
+    with _empty_cache(), site_in_memory(files) as blank:
+        yield BlankMachine(blank, tuple(untested))
+
+
+def _test_recovery_key(site: Site) -> list[str]:
+    keep_published(site, reporter=None)
+
+    recovery = check_recovery(site)
+    if not recovery.name:  # the status asks for a key
+        return []
+
+    failures = [finding for finding in recovery.findings if finding.is_failure and finding.subject != UNSTORED]
+    return [f"a new machine: {finding.message}" for finding in failures]
 
 
 @contextmanager

@@ -146,7 +146,7 @@ class _Rehearsal:
 
             plan = preparation.plan
             self.update(mode=plan.mode, sources=plan.sources, machines=forecast.machines, shape=forecast.shape)
-            self._add_untested(f"a machine without {name}: no escrow bundle has it" for name in machine.missing)
+            self._add_untested(machine.untested)
 
             restored = rebuild(preparation)
 

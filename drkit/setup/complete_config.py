@@ -1,7 +1,7 @@
 """The steps of ``drkit init`` that add to a new or an existing ``drkit.yaml`` what a safe setup needs.
 
-Each ``add_…`` function can be repeated, and keeps the user's own settings. It is a generator: it works while it is
-consumed, and yields a message for the user about what it has added. ``protect.py`` runs them in order. Each one loads
+Each ``add_…`` function can be repeated, and keeps the user's own settings. Most are generators: they work while they
+are consumed, and yield a message about what they have added. ``protect.py`` runs them in order. Each one loads
 the file again, because ``update_config`` changes the file on disk, and not a ``Config`` that was loaded earlier.
 """
 
@@ -16,8 +16,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
-import pyrage
-
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
 from drkit.cluster.views.nodes import NodeView
@@ -26,13 +24,12 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, ProviderFailed, UsageError
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated
-from drkit.config import loader, secrets
+from drkit.config import loader
 from drkit.config.dns_section import CLOUDFLARE, DnsAccount
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
 from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, ClusterConfig, Secret
-from drkit.escrow.export_bundle import generated_key_path
 from drkit.providers.dns_zones import open_zones
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.tokens import probe_token
@@ -118,8 +115,8 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
             yield f"vault {name}: {urls[name]}; earlier backups stay in {old.url}"
 
 
-def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
-    """Add the user's simple choices, the schedules, and a key for the escrow bundle."""
+def add_basics(file: Path, choices: SetupChoices) -> None:
+    """Add the user's simple choices, and the schedules."""
     config = load_config(file)
     changes = Changes()
 
@@ -132,21 +129,7 @@ def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     elif not config.schedule.external:
         changes |= {("vaults", name, "schedule"): BACKUP_SCHEDULES[name] for name in config.unscheduled_vaults}
 
-    if not config.escrow.recipients:
-        key_file = generated_key_path(config, file)
-        changes["escrow", "recipients"] = [_make_escrow_key(key_file)]
-        yield f"key for the escrow bundle: {key_file}"
-
     update_config(file, changes)
-
-
-def _make_escrow_key(key_file: Path) -> str:
-    """Return the public key. An existing private key is kept, because it may open earlier bundles."""
-    if not key_file.exists():
-        state.write_durably(key_file, f"{pyrage.x25519.Identity.generate()}\n")
-
-    identity = pyrage.x25519.Identity.from_str(secrets.fetch(Secret(file=key_file), "escrow key"))
-    return str(identity.to_public())
 
 
 def accept_chosen_risks(file: Path, choices: SetupChoices) -> Iterator[str]:

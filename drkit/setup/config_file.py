@@ -47,7 +47,7 @@ _TWO_BYTES = 0xFFFF
 _SURROGATES = range(0xD800, 0xE000)
 
 _CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
-_CREDENTIALS_NOTE = "Each vault has its own credentials. The escrow bundle contains them all."
+_CREDENTIALS_NOTE = "Each vault has its own credentials. The recovery key opens them all."
 _AUTHORIZED_KEYS_NOTE = (
     "Add the lines of vault-keys.pub to .ssh/authorized_keys on the Storage Box. They restrict each key to"
     " one command. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
@@ -74,7 +74,7 @@ def render_config(discovery: DiscoveredCluster) -> str:
     ]
     if not discovery.database:
         sections += [_volumes_section(), _health_section(discovery.health_urls), _drills_section(discovery)]
-    sections += [_escrow_section(), _notify_section(), _metrics_section(), _targets_section(discovery)]
+    sections += [_notify_section(), _metrics_section(), _targets_section(discovery)]
 
     paragraphs = ["\n".join(lines) for lines in sections]
     return "\n\n".join(paragraphs) + "\n"
@@ -290,11 +290,6 @@ def _drills_section(discovery: DiscoveredCluster) -> Iterator[str]:
 def _is_namespaced_name(name: str) -> bool:
     namespace, slash, cluster = name.partition("/")
     return bool(namespace and slash and cluster and "/" not in cluster)
-
-
-def _escrow_section() -> Iterator[str]:
-    yield _line("escrow:", "encrypted file with all keys: `drkit keys export`")
-    yield _line("  recipients: []", "SSH or age public keys; keep private keys elsewhere")
 
 
 def _notify_section() -> Iterator[str]:

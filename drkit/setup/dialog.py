@@ -32,5 +32,8 @@ class Dialog(Protocol):
     def show(self, item: str | DiscoveredCluster | Finding) -> None:
         """Show a sentence, what was discovered, or the outcome of a step."""
 
+    def reveal(self, secret: str) -> None:
+        """Show a secret on a line of its own, unchanged, and in no log. Only for an ``interactive`` dialog."""
+
     def working(self) -> AbstractContextManager[Reporter]:
         """Show progress during a block, in which none of the other methods is called."""

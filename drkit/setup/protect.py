@@ -17,13 +17,10 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
-from drkit.config.loader import load_config, read_config_text
+from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import WAL, Secret
 from drkit.copy.run import CopyRequest, copy_backups
-from drkit.escrow.bundle import read_identity
-from drkit.escrow.export_bundle import compare_escrow, default_bundle_path, generated_key_path, last_export
-from drkit.escrow.renew_bundle import renew_bundle
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
@@ -42,9 +39,11 @@ from drkit.setup.complete_config import (
     add_read_token,
     add_target,
 )
+from drkit.setup.dialog import Dialog
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
 from drkit.setup.node_key import add_node_key
 from drkit.setup.offer_wal import offer_wal_archiving
+from drkit.setup.recovery_key import ensure_recovery_key
 from drkit.setup.start_jobs import start_jobs
 from drkit.sources.kinds import report_inventory
 from drkit.vault.points.applications import Application
@@ -59,7 +58,7 @@ _FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verificatio
 
 def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Finding]:
     """Add what is missing to the configuration. A part that fails does not stop the others."""
-    yield from _attempt("configuration", add_basics(file, choices))
+    add_basics(file, choices)
     yield from _attempt("risks", accept_chosen_risks(file, choices))
     yield from _attempt("notification", add_notification(file, choices))
     yield from offer_wal_archiving(file, ask)
@@ -102,8 +101,7 @@ def ensure_backup(file: Path, reporter: Reporter) -> Iterator[Finding]:
         require_dead_mans_switch(site.config)
         require_read_credentials(site.config)
         if site.config.wal_databases:
-            # The escrow bundle needs the key of the vault for WAL, so that vault must exist now. The WAL archiver in
-            # the cluster would create it only after the export.
+            # Its Borg key can then be published now, and not only after the next backup of the cluster.
             site.vaults[WAL].create()
 
     if _needs_backup(site, reporter):
@@ -114,15 +112,23 @@ def ensure_backup(file: Path, reporter: Reporter) -> Iterator[Finding]:
         _log.info("skipping the backup: no source is new, and the status has no problem that it would fix")
 
 
+def protect_keys(file: Path, dialog: Dialog, *, upload: bool) -> Iterator[Finding]:
+    """Make the recovery key if that is due, and publish the configuration. A failure does not stop the schedule."""
+    try:
+        yield from ensure_recovery_key(file, dialog, upload=upload)
+    except DrkitError as error:
+        process.check_interrupt()
+        yield Finding.from_error(error, "recovery key")
+
+
 def protect(file: Path, reporter: Reporter, *, may_ask: bool) -> Iterator[Finding]:
-    """Export a bundle, test the notification and start the schedule, each if it is due.
+    """Make the first copies, test the notification and start the schedule, each if it is due.
 
     Args:
         may_ask: whether sudo may ask for a password.
     """
     site = open_site(file)
 
-    yield from _attempt("escrow", _export_bundle(site))
     yield from _attempt("copies", _make_first_copies(site, reporter))
     yield from _attempt("notification", _send_test(site, reporter))
 
@@ -191,26 +197,6 @@ def _verify(site: Site, reporter: Reporter) -> Iterator[str]:
 
     if report.verified:
         yield describe_deep_verification(site.config)
-
-
-def _export_bundle(site: Site) -> Iterator[str]:
-    """Export a bundle if the last one is missing or outdated, or was never opened although the key is still here."""
-    config = site.config
-    key_file = generated_key_path(config, site.file)
-    identity = read_identity(key_file) if key_file.exists() else None
-
-    export = last_export(config.cluster.name).read()
-    needs_test = bool(identity) and export is not None and not export.opened
-    if not needs_test and not compare_escrow(config, read_config_text(site.file)).is_failure:
-        _log.info("keeping the escrow bundle: it is up to date")
-        return
-
-    bundle = site.file.parent / default_bundle_path(config)
-    renew_bundle(config, site.file, bundle, identity)
-    if identity:
-        yield f"escrow bundle, opened in a test: {bundle}"
-    else:
-        yield f"escrow bundle: {bundle}"
 
 
 def _make_first_copies(site: Site, reporter: Reporter) -> Iterator[str]:

@@ -35,7 +35,8 @@ from drkit.setup.discover import (
 from drkit.setup.lock import lock_setup
 from drkit.setup.offer_rehearsals import offer_rehearsals
 from drkit.setup.offer_undeletable_copy import offer_undeletable_copy
-from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect
+from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect, protect_keys
+from drkit.setup.recovery_key import list_login
 from drkit.setup.request import InitRequest
 from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
@@ -81,12 +82,14 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         created = None
         if request.force or not request.file.exists():
             created = _create_setup(request, dialog, reporter)
+            list_login(file)
             if next_step := _find_next_step(request, created.found):
                 with offering_owner_keys(owner_key):
                     applications = find_applications(load_config(file), reporter) if request.config_only else ()
                 return InitResult(created=created, next_step=next_step, applications=applications)
         else:
             _reuse_setup(request, reporter)
+            list_login(file)
 
         if request.kubernetes:
             enable_chart(file)
@@ -104,8 +107,8 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         steps += _show_steps(dialog, outcomes)
         steps += _show_steps(dialog, offer_undeletable_copy(file, request.options.environment, dialog))
 
-        # The answer changes drkit.yaml, so it has to precede the escrow bundle.
         steps += _show_steps(dialog, offer_rehearsals(file, request.rehearsal_budget, dialog))
+        steps += _show_steps(dialog, protect_keys(file, dialog, upload=request.upload_keys))
 
         with dialog.working() as progress:
             outcomes = list(protect(file, progress, may_ask=dialog.interactive))

@@ -43,17 +43,26 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
             host_keys.trust_host_key(vault.url, vault.ssh, trusted)
 
         has_generated_key = vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
-        if has_generated_key and _is_refused(vault):
-            account = urlsplit(vault.url).netloc
-            if not (upload or ask(f"Log in to {account}, and add drkit's restricted keys?")):
-                hint = "add drkit's keys with your own login: drkit init --upload-keys"
-                raise VaultUnreachable(f"{account} refused the login", hint)
-            _upload_keys(vault, file.with_name(AUTHORIZED_KEYS_FILE))
+        if has_generated_key:
+            authorize_keys(vault, file.with_name(AUTHORIZED_KEYS_FILE), ask, upload=upload)
 
     site = open_site(file)
     for name in remote:
         with suppress(NoRepository):  # the login has worked, and the first backup creates the repository
             site.vaults[name].info()
+
+
+def authorize_keys(vault: VaultConfig, keys: Path, ask: Callable[[str], bool], *, upload: bool) -> None:
+    """Add the lines in ``keys`` to the vault's account, if that refuses ``ssh.key``. See ``connect_vaults``."""
+    if not _is_refused(vault):
+        return
+
+    account = urlsplit(vault.url).netloc
+    if not (upload or ask(f"Log in to {account}, and add drkit's restricted keys?")):
+        hint = f"add the lines of {keys} to .ssh/authorized_keys there, or use your own login: drkit init --upload-keys"
+        raise VaultUnreachable(f"{account} refused the login", hint)
+
+    _upload_keys(vault, keys)
 
 
 def _is_refused(vault: VaultConfig) -> bool:

@@ -89,6 +89,11 @@ def _prune_key_options(url: str, *, with_volumes: bool) -> str:
     return _serve_borg(url, _path_options(url, with_volumes=with_volumes, with_reserve=True))
 
 
+def recovery_key_options(url: str) -> str:
+    """Return the start of the line for the recovery key's login, which reaches only the repository at ``url``."""
+    return _serve_borg(url, ["--append-only", "--restrict-to-repository", remote_path(url)])
+
+
 def space_key_options(url: str) -> str:
     """Return the start of the line for the key that only measures the storage of a vault."""
     return _force_command(df_command(url))

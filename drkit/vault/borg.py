@@ -12,6 +12,7 @@ subclasses of ``VaultUnreachable``. Of these four, only a lost connection is tra
 
 from __future__ import annotations
 
+import configparser
 import copy
 import hashlib
 import json
@@ -130,19 +131,24 @@ class RepositoryInfo(NamedTuple):
     repository_id: str
     encryption: str
 
-    @property
-    def uses_repokey(self) -> bool:
-        """Whether the key is stored in the repository instead of a key file on each client."""
-        return not self.encryption.startswith("keyfile")
+
+class KeySlot(NamedTuple):
+    """A repository's id (hex), and the text that its ``config`` file has as the key."""
+
+    repository_id: str
+    text: str
 
 
 class BorgVault:
     """A Borg repository, local or over SSH. Several threads may read from it at a time, one may write."""
 
-    def __init__(self, name: str, repository: borg_command.Repository, passphrase: str) -> None:
+    def __init__(
+        self, name: str, repository: borg_command.Repository, passphrase: str, *, alternative: str = ""
+    ) -> None:
         self.name = name
         self.repository = repository
-        self.passphrase = passphrase
+        self._passphrases = (passphrase, alternative) if alternative else (passphrase,)
+        """There are two during a rotation, which changes one repository after the other."""
         self.outage_seconds = _OUTAGE_SECONDS
         """How long a call is retried. It is 0 after a failure, so that a dead vault delays a command only once."""
 
@@ -161,6 +167,23 @@ class BorgVault:
         self._creations: dict[str, ArchiveCreation] = {}
         self._imports: dict[str, ArchiveImport] = {}
         self._prefetched: dict[tuple[str, str], ResumableRead] = {}
+
+    @cached_property
+    def passphrase(self) -> str:
+        """The passphrase of this repository. During a rotation, finding it out takes a call of Borg."""
+        first, *others = self._passphrases
+        if not others:
+            return first
+
+        trial = BorgVault(self.name, self.repository, first)
+        trial.paths = self.paths
+        try:
+            trial.info()
+        except errors.WrongKey:
+            return others[0]
+        except errors.DrkitError as error:
+            _log.info("vault %s: cannot test which passphrase it has: %s", self.name, error.message)
+        return first
 
     @property
     def _label(self) -> str:
@@ -186,10 +209,13 @@ class BorgVault:
         descriptors name its archives, so a replaced repository shows as missing archives.
         """
         url = f"{volume_repositories_url(self.repository.url)}/{name}"
-        passphrase = hashlib.pbkdf2_hmac("sha256", self.passphrase.encode(), name.encode(), _KEY_ITERATIONS).hex()
-        register_secret(passphrase)
+        repository = replace(self.repository, url=url, key_file=None)
 
-        vault = BorgVault(self.name, replace(self.repository, url=url, key_file=None), passphrase)
+        # The vault's own passphrase comes first, because a new repository must follow that one.
+        other = next((passphrase for passphrase in self._passphrases if passphrase != self.passphrase), "")
+        alternative = _linked_passphrase(other, name) if other else ""
+
+        vault = BorgVault(self.name, repository, _linked_passphrase(self.passphrase, name), alternative=alternative)
         vault.paths = replace(vault.paths, id_file=None)
         vault.outage_seconds = self.outage_seconds
         return vault
@@ -278,16 +304,7 @@ class BorgVault:
             for linked, archive in wanted
         ]
 
-        def call_once() -> process.Completed:
-            with new_memory_file() as file, self._environment() as (env, fds):
-                file.write(json.dumps(requests).encode())
-                file.flush()
-                file.seek(0)
-
-                env["BORG_REMOTE_PATH"] = self.repository.remote_path or "borg"
-                return self._run([guard.FIND_ARCHIVES, str(file.fileno())], env, [*fds, file.fileno()], _SHORT_SECONDS)
-
-        answers = json.loads(self._retry(call_once).stdout)
+        answers = self._ask_guard(guard.FIND_ARCHIVES, requests)
 
         problems: list[errors.DrkitError | None] = []
         for (linked, archive), answer in zip(wanted, answers, strict=True):
@@ -509,9 +526,32 @@ class BorgVault:
             raise errors.VaultUnreachable(f"cannot log in: {process.tail(result.stderr)}", "check the network")
         return any(line.startswith(b"/") for line in result.stdout.splitlines())
 
-    def export_key(self) -> str:
-        """Return the Borg key as text, still encrypted with the passphrase."""
-        return self._call(borg_command.export_key(self.repository)).stdout.decode()
+    def read_key_slots(self, urls: Sequence[str]) -> list[KeySlot | errors.DrkitError]:
+        """Return the key, or the error, of each repository that this login reaches. This takes at most one call.
+
+        Raises:
+            DrkitError: the storage cannot be reached.
+        """
+        if self._ssh is None or not urls:
+            return [_read_local_slot(Path(url)) for url in urls]
+
+        answers = self._ask_guard(guard.KEY_SLOTS, [{"url": borg_command.escape(url)} for url in urls])
+        return [self._parse_slot(answer) for answer in answers]
+
+    def replace_key_slot(self, text: str, *, expected: str | None) -> str:
+        """Replace the key if it is the ``expected`` one, and return the key afterwards. None creates the repository."""
+        request = {"url": self.repository.location, "text": text, "expected": expected}
+        (answer,) = self._ask_guard(guard.KEY_SLOTS, [request])
+
+        slot = self._parse_slot(answer)
+        if isinstance(slot, errors.DrkitError):
+            raise slot
+        return slot.text
+
+    def _parse_slot(self, answer: Mapping[str, Any]) -> KeySlot | errors.DrkitError:
+        if "error" in answer:
+            return self.error_for(answer["status"], answer["error"])
+        return KeySlot(answer["id"], answer["text"])
 
     def change_passphrase(self, new: str) -> None:
         """Change the passphrase. This object cannot open the repository afterwards.
@@ -577,6 +617,21 @@ class BorgVault:
 
         return self._retry(call_once)
 
+    def _ask_guard(self, command: str, requests: Sequence[Mapping[str, object]]) -> list[dict[str, Any]]:
+        """Run one of the guard's own commands, and return its answer to each request."""
+
+        def call_once() -> process.Completed:
+            with new_memory_file() as file, self._environment() as (env, fds):
+                file.write(json.dumps(requests).encode())
+                file.flush()
+                file.seek(0)
+
+                env["BORG_REMOTE_PATH"] = self.repository.remote_path or "borg"
+                return self._run([command, str(file.fileno())], env, [*fds, file.fileno()], _SHORT_SECONDS)
+
+        answers: list[dict[str, Any]] = json.loads(self._retry(call_once).stdout)
+        return answers
+
     def _retry(self, call: Callable[[], _T]) -> _T:
         try:
             result = retry(call, self._backoff_for)
@@ -638,6 +693,25 @@ class BorgVault:
         if isinstance(error, errors.HostKeyError):
             return host_keys.host_key_error(self.name, url, self.repository.ssh)
         return error
+
+
+def _linked_passphrase(passphrase: str, name: str) -> str:
+    return register_secret(hashlib.pbkdf2_hmac("sha256", passphrase.encode(), name.encode(), _KEY_ITERATIONS).hex())
+
+
+def _read_local_slot(repository: Path) -> KeySlot | errors.DrkitError:
+    """Read the file as Borg does, which would take half a second to start."""
+    file = repository / "config"
+    parser = configparser.ConfigParser(interpolation=None)
+    try:
+        parser.read_string(file.read_text(encoding="utf-8", errors="replace"))
+        return KeySlot(parser.get("repository", "id"), parser.get("repository", "key", fallback="").strip())
+    except FileNotFoundError:
+        return errors.NoRepository(f"{repository} holds no Borg repository", "check the path")
+    except OSError as error:
+        return errors.VaultUnreachable(f"{file} cannot be read: {error.strerror}", "check the disk", final=True)
+    except configparser.Error:
+        return errors.VerificationFailed(f"{file} is damaged", borg_command.DAMAGE_HINT)
 
 
 def _is_full(directory: Path) -> bool:
@@ -706,6 +780,7 @@ def open_vaults(
     for name, settings in config.vaults.items():
         passphrase = secrets.fetch(settings.passphrase, f"vaults.{name}.passphrase")
         repository = replace(repository_from_config(settings, pruning=pruning), purpose=purpose)
-        opened[name] = BorgVault(name, repository, passphrase)
+        next_passphrase = secrets.fetch_beside(settings.passphrase, secrets.NEXT_SUFFIX)
+        opened[name] = BorgVault(name, repository, passphrase, alternative=next_passphrase)
 
     return opened

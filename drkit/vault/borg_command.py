@@ -198,11 +198,6 @@ def check(repository: Repository) -> list[str]:
     return ["check", *_common_options(repository), "--info", repository.location]
 
 
-def export_key(repository: Repository) -> list[str]:
-    """Build ``borg key export``, which prints the encrypted key."""
-    return ["key", "export", *_common_options(repository), repository.location]
-
-
 def change_passphrase(repository: Repository) -> list[str]:
     """Build ``borg key change-passphrase``, which replaces the encrypted key atomically."""
     return ["key", "change-passphrase", *_common_options(repository), repository.location]
@@ -367,7 +362,7 @@ _RULES = (
     _Rule(
         errors.WrongKey,
         "rejected the passphrase or key",
-        "check the vault's passphrase in drkit.yaml; if a rotation was interrupted, run it again",
+        "check the vault's passphrase in drkit.yaml; if it is right: drkit keys repair",
         statuses=frozenset({40, 41, 42, 43, 44, 45, 47, 50, 51, 52, 53}),
     ),
     _Rule(

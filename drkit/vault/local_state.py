@@ -21,6 +21,7 @@ from drkit.borg_internals.guard import NONCES_PER_SECOND
 from drkit.common import state
 from drkit.common.errors import NoRepository, VaultLocked
 from drkit.common.progress import Reporter
+from drkit.common.state_files import StateFile
 from drkit.vault.base import Vault
 from drkit.vault.borg_command import BorgPaths
 
@@ -62,6 +63,14 @@ def record_path(vault: Vault, cluster: str, subject: str) -> Path:
         subject: a word that names the record, such as ``archives``.
     """
     return state.state_dir() / "vaults" / f"{vault.identity}.{cluster}.{subject}.json"
+
+
+def written_repositories(vault: Vault, cluster: str) -> StateFile[dict[str, str]]:
+    """Return the record of the linked repositories that this machine has written to: ``{repository: source}``.
+
+    The points alone are not enough, because none of them names a repository whose first transfer was interrupted.
+    """
+    return StateFile(record_path(vault, cluster, "linked"), dict[str, str], default={})
 
 
 def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:

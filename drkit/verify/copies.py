@@ -112,7 +112,7 @@ class CopyVerification:
     def read_newest(self, indexes: Sequence[CopyIndex], point: str = "") -> None:
         """Download pieces, and compare them with their checksums.
 
-        These are the pieces of ``point``, or else of the newest index with each source, with WAL, and with the bundle.
+        These are the pieces of ``point``, or else of the newest index with each source, WAL, and the configuration.
         """
         if not point:
             for index in self._newest_indexes(indexes):
@@ -145,7 +145,7 @@ class CopyVerification:
 
             bytes_read = 0
             for piece in pieces:
-                self.copy.read(piece, decrypt=piece != index.escrow)  # the bundle is stored as it was exported
+                self.copy.read(piece, decrypt=piece != index.configuration)  # that is stored as it was sealed
                 bytes_read += piece.size
                 task.update(bytes_read, total_bytes)
 
@@ -194,8 +194,8 @@ class CopyVerification:
             for pieces_of_file in self.copy.repository_files(file_list).values():
                 pieces += pieces_of_file
 
-        if index.escrow is not None:
-            pieces.append(index.escrow)
+        if index.configuration is not None:
+            pieces.append(index.configuration)
 
         return pieces
 
@@ -203,6 +203,6 @@ class CopyVerification:
 def _describe_contents(index: CopyIndex) -> str:
     if index.point:
         return index.point
-    if index.escrow:
-        return "the escrow bundle"
+    if index.configuration:
+        return "the sealed configuration"
     return "the newest WAL"

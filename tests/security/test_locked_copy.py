@@ -14,6 +14,7 @@ import pytest
 
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.progress import PlainReporter
+from drkit.config.loader import update_config
 from drkit.copy.run import CopyRequest, copy_backups
 from drkit.vault.copies.index import CopiedArchive
 from drkit.vault.copies.upload import CopyUpload
@@ -21,6 +22,7 @@ from drkit.vault.points.signing import load_or_create_signer
 from tests.support.copied_site import add_copy, client_environment
 from tests.support.guide_reader import fill_in
 from tests.support.postgres import versions
+from tests.support.recovery_key import KEY_FILE, create_recovery_key
 from tests.support.runbooks import guide, pages
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
@@ -56,9 +58,9 @@ def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     expected = all_rows(site, small_database)
     # The name of the second database starts with that of the first, and its objects sort first.
     site.write({"shop": small_database, "shop-0": database()}, targets={"shop": target, "shop-0": absent_database()})
+    key = create_recovery_key(site)  # it is older than the bucket
     add_copy(site, bucket)
     point = site.run("backup", "--json").json()["id"]
-    site.run("keys", "export")
     site.run("copy")
     trusted_time = next_second()
     next_second()
@@ -66,24 +68,27 @@ def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     # The attacker signs a newer point with false data, and destroys the rest.
     with site.connect(small_database) as connection:
         connection.execute("update purchase set amount = 0")
+    update_config(site.config, {("targets",): None})
     forged = site.run("backup", "--json").json()["id"]
     site.run("copy")
     shutil.rmtree(site.vault)
     bucket.destroy()
 
-    # The owner has only the escrow key, and a login at the bucket's provider.
+    # The owner has only the recovery key, and a login at the bucket's provider.
     path = os.pathsep.join([str(versions.bin_dir()), os.environ["PATH"]])  # an older pg_restore cannot read the dump
     owner = Site(tmp_path_factory.mktemp("owner"), site.postgres, client_environment(bucket, path))
-    shutil.move(site.path / "escrow-key", owner.path)
+    shutil.move(key, owner.path)
     shutil.rmtree(site.path)
-    samples = {"<time>": trusted_time, "<bucket>": bucket.name, "<cluster>": "shop"}
-    fetch, open_bundle, restore, check = fill_in(pages()["account-lost"], samples).blocks
-    owner.run_block(fetch)
-    owner.run_block(open_bundle)
+    owner.environment["AWS_ACCESS_KEY_ID"] = bucket.server.access_key
+    owner.environment["AWS_SECRET_ACCESS_KEY"] = bucket.server.secret_key
     owner.forked = True
-    assert [item["id"] for item in owner.points()] == [forged, point]
-    config = owner.path / ".config/drkit/drkit.yaml"
-    config.write_text(config.read_text().replace('"url": "http', f'"ignore_after": "{trusted_time}", "url": "http'))
+    owner.run("keys", "open", f"--recovery-key={KEY_FILE}", f"--address={bucket.url}", "--output=untrusted")
+    listing = owner.run("points", "--config=untrusted/drkit.yaml", "--json").json()
+    assert [item["id"] for item in listing["points"]] == [forged, point]
+
+    samples = {"<time>": trusted_time, "<bucket>": f"{bucket.url} --recovery-key {KEY_FILE}"}
+    fetch, restore, check = fill_in(pages()["account-lost"], samples).blocks
+    owner.run_block(fetch)
     assert forged not in owner.run_block(restore).out
     assert all_rows(owner, target) == expected
     assert "everything is intact" in owner.run_block(check).out
@@ -109,7 +114,7 @@ def test_the_ids_in_a_forged_index_do_no_harm_on_the_owners_machine(tmp_path: Pa
 
         (index,) = copy.read_indexes(site.verifier).indexes
         descriptor = index.archives[-1]
-        precious = tmp_path / "escrow-key"
+        precious = tmp_path / KEY_FILE
         precious.touch()
         for number, archive_id in enumerate((descriptor.archive_id, str(precious))):
             name = descriptor.name.replace(".point", f".verified-{number}")

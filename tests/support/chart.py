@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import base64
 import json
+import re
+import shutil
 import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, cached_property
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -19,18 +20,15 @@ import yaml
 from drkit.cluster.kube.access_review import ApiPermission, role_permissions
 from drkit.cluster.kube.api import Object
 from drkit.common import state
-from drkit.config.in_pod import COMPONENT_VARIABLE, KEYS_DIRECTORY
+from drkit.config.in_pod import COMPONENT_VARIABLE, KEYS_DIRECTORY, RECOVERY_RECORD_KEY
 from drkit.config.loader import load_config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import Secret
-from drkit.escrow.bundle import fingerprint_items
-from drkit.escrow.collect_keys import collect_local_key_material
-from drkit.escrow.export_bundle import ExportRecord, last_export
+from drkit.recovery.key import Address, RecoveryKey, generate_secret, record_file, write_record
 from drkit.setup.chart.secrets import SecretGroups, collect_secrets
 from drkit.vault.points import signing
 from drkit_lab.packages import HELM_VERSION, ensure_helm
 from tests.support import ROOT
-from tests.support.builders import NOON
 from tests.support.cluster_views import make_node
 from tests.support.kube.api_server import resource
 
@@ -70,7 +68,6 @@ REQUIRED: Values = {
         "databases": vault("databases", schedule="0 */6 * * *"),
     },
     "notify": {"ping": {"backup": {"file": "ping.url"}}},
-    "escrow": {"recipients": ["age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"]},
     "kubernetes": {"namespace": "drkit"},
 }
 """The least that the chart accepts, with both backups."""
@@ -244,10 +241,6 @@ class Installation:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, values: Values = EVERY_OPTION) -> None:
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             monkeypatch.setenv(variable, str(directory / variable))
-        # The real function is slow on purpose.
-        monkeypatch.setattr(
-            "drkit.escrow.bundle._fingerprint", lambda _, item: sha256(item.fingerprint_input).hexdigest()
-        )
 
         self.directory = directory
         self.values = values
@@ -264,14 +257,23 @@ class Installation:
             if file and not file.exists():
                 file.write_text(f"secret of {file.name}\n")
 
-        self._export_escrow()
+        self.key = RecoveryKey("shop", generate_secret())
+        write_record(self.file, self.key.new_record())
 
-    def _export_escrow(self) -> None:
-        """Record an export of the current keys, without contacting a vault."""
-        items = collect_local_key_material(self.config, self.file.read_text()).items
-        fingerprints = fingerprint_items(self.config.cluster.name, items)
-        record = ExportRecord(created=NOON, file="/media/bundle.age", sha256="", items=fingerprints, opened=NOON)
-        last_export(self.config.cluster.name).write(record)
+    def use_local_vaults(self, pod: Path) -> RecoveryKey:
+        """Make the vaults directories, here and in a mounted pod. Return a recovery key that leads there."""
+        vaults = self.directory / "vaults"
+        for file in (self.file, pod):
+            file.write_text(re.sub(r"ssh://[^\"]+/\.", str(vaults), file.read_text()))
+
+        # drkit gives a pod only the lines of the vault's host, which a directory does not have.
+        for file in pod.parent.glob(f"{KEYS_DIRECTORY}/vaults.*.known_hosts"):
+            shutil.copy(self.directory / "known_hosts", file)
+
+        address = Address(load_config(self.file).vaults["cluster"].url)
+        write_record(self.file, self.key.new_record().replace(vaults={"cluster": address}))
+        shutil.copy(record_file(self.file), pod.parent / KEYS_DIRECTORY / RECOVERY_RECORD_KEY)
+        return replace(self.key, addresses=(address,))
 
     def collect(self, restore: str = "") -> SecretGroups:
         return collect_secrets(self.file, NODES, restore)

@@ -6,19 +6,14 @@ import json
 from pathlib import Path
 from typing import Any
 
-import pyrage
-
 from drkit_lab.packages import ensure_conda_programs
 from tests.support.s3_servers import S3Bucket
 from tests.support.site import Site
 
 
 def add_copy(site: Site, bucket: S3Bucket, **options: Any) -> None:
-    """Configure the copy, and the escrow key ``escrow-key``."""
-    identity = pyrage.x25519.Identity.generate()
-    (site.path / "escrow-key").write_text(f"{identity}\n")
+    """Configure the copy."""
     with site.config.open("a") as file:
-        file.write(f"escrow: {{recipients: [{identity.to_public()}]}}\n")
         file.write(f"copies: {json.dumps({'offsite': bucket.settings(site.path, **options)})}\n")
 
 

@@ -6,11 +6,11 @@ import os
 import pty
 import select
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-Answers = Sequence[tuple[str, str]]
-"""A part of each question with its answer, in the order in which they are asked."""
+Answers = Sequence[tuple[str, str | Callable[[str], str]]]
+"""A part of each question with its answer, in the order in which they are asked. A function gets the screen."""
 _SILENCE_SECONDS = 600
 
 
@@ -38,7 +38,8 @@ def converse(argv: Sequence[str], answers: Answers, env: Mapping[str, str] | Non
                 is_asked = question in pending and pending.endswith(": ")
                 if is_asked:
                     del remaining[0]
-                    stream.write(f"{answer}\n".encode())
+                    text = answer(screen) if callable(answer) else answer
+                    stream.write(f"{text}\n".encode())
                     pending = ""
 
         child.kill()

@@ -276,7 +276,7 @@ def _next_steps(report: FailoverReport) -> Iterator[str]:
         yield "next: run this command again for the next stricter profile"
 
     if report.applied:
-        yield "next: drkit.yaml and the nodes have changed: drkit keys export; drkit backup"
+        yield "next: drkit.yaml and the nodes have changed: drkit backup"
         yield "next: renew the nightly baseline: drkit drill run --suite nightly; drkit drill baseline"
         yield "to revert: drkit harden --revert"
     elif report.changes:

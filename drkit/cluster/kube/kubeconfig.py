@@ -133,7 +133,7 @@ def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAcces
 def describe_local_actions(path: Path, content: bytes) -> list[str]:
     """Return a line for each token file that a kubeconfig sends, and the command line of each plugin that it runs.
 
-    This shows the user what a file from an escrow bundle would do on this machine.
+    This shows the user what a file from the sealed configuration would do on this machine.
     The values of a plugin's variables are left out. The list is empty for a file that is not a kubeconfig.
     """
     try:

@@ -102,10 +102,9 @@ def _set_summary(gauges: _Gauges, status: ClusterStatus) -> None:
         gauges.labelled(severity=verdict).set("findings", count, "Number of status findings by severity.")
     gauges.set("uncovered_volumes", len(status.volumes), "Number of volumes that are not backed up.")
 
-    if escrow := status.escrow:
-        outdated = bool(escrow.outdated_keys or escrow.missing)
-        gauges.set("escrow_timestamp_seconds", escrow.exported_at or 0, "Export of the escrow bundle; 0 if never.")
-        gauges.set("escrow_outdated", outdated, "Whether the escrow bundle is missing current keys.")
+    if status.recovery is not None:
+        works = not any(finding.is_failure for finding in status.recovery.findings)
+        gauges.set("recovery_key_ok", works, "Whether the recovery key is stored, and would get all current keys.")
 
 
 def _set_rehearsal(gauges: _Gauges, status: ClusterStatus) -> None:

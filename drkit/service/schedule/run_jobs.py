@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +21,8 @@ from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
 from drkit.config.loader import read_config_text
 from drkit.config.model import Config
+from drkit.recovery.key import read_record
+from drkit.recovery.publish import keep_published
 from drkit.service.monitor.job_events import JobListener
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.archiver_process import supervise_wal_archiver
@@ -33,7 +35,7 @@ from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import UNSCHEDULED_WARNING, ScheduledJob, require_job, require_jobs
 from drkit.service.schedule.metrics_publisher import MetricsPublisher, metrics_arguments
 from drkit.sources.kinds import release_unused
-from drkit.vault.site import read_own_config
+from drkit.vault.site import open_site, read_own_config
 
 _RELOAD_SECONDS = 15.0
 """How often the scheduler looks for a change of its configuration."""
@@ -81,6 +83,7 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
                 log.emit(LogLevel.INFO, f"scheduled {len(names)} jobs: {', '.join(names)}")
 
                 release_unused(current.config, JsonReporter(log))  # replication slots that are no longer needed
+                _publish(current.file, log)
                 current = _wait_for_change(config_file, current, log)
 
             log.emit(LogLevel.INFO, "the configuration has changed: reloading")
@@ -147,6 +150,13 @@ def _load_schedule(config_file: Path | None, log: Log) -> _Schedule:
     jobs = require_jobs(config, file)
     context = create_context(config, file, log)
     return _Schedule(file, text, config, jobs, context, Daemon(jobs, context))
+
+
+def _publish(file: Path, log: Log) -> None:
+    """Give the recovery key an edited configuration at once, and not only with the next backup."""
+    with suppress(DrkitError):  # each job reports an unreadable key
+        if read_record(file):
+            keep_published(open_site(file), JsonReporter(log))
 
 
 def _archiving_if_configured(schedule: _Schedule, log: Log) -> AbstractContextManager[None]:

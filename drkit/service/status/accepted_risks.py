@@ -9,19 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 
-from drkit.common import state
 from drkit.common.findings import Finding, Severity
-from drkit.common.state_files import StateFile
-from drkit.common.values import Timestamp
+from drkit.recovery.risk_record import accepted_risks
 from drkit.service.status.model import ACCEPTABLE, ACCEPTED, NO_REHEARSAL, NOT_REHEARSED
-from drkit.vault.points.archive_names import slug
 
 RISK = "risk"
-
-
-def accepted_risks(cluster: str) -> StateFile[dict[str, datetime]]:
-    """Return the record of when the user accepted each risk, by its ``risk_name``."""
-    return StateFile(state.state_dir() / "risks" / f"{slug(cluster)}.json", dict[str, Timestamp], default={})
 
 
 def risk_name(finding: Finding) -> str:

@@ -11,12 +11,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from drkit.common.findings import Finding, worst_severity
+from drkit.recovery.check import RECOVERY_KEY
 from drkit.service.status.accepted_risks import with_acceptance
 from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies
 from drkit.service.status.drills import check_drills
-from drkit.service.status.escrow import ESCROW, check_escrow_facts
-from drkit.service.status.facts import EscrowFacts, RestoreFacts, StatusFacts
+from drkit.service.status.facts import RestoreFacts, StatusFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.jobs import check_jobs, check_scheduler
 from drkit.service.status.model import NOT_REHEARSED, SAFE, VERDICT_BY_SEVERITY, AssessedSource, ClusterStatus
@@ -78,27 +78,26 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         rehearsal=facts.rehearsals.latest,
         continuous=facts.continuous,
         jobs=facts.jobs,
-        escrow=facts.escrow,
+        recovery=facts.recovery,
         history=with_rehearsed_days(facts.history, facts.rehearsals),
     )
 
 
 def add_local_facts(
     status: ClusterStatus,
-    escrow: EscrowFacts,
+    unstored_key: Iterable[Finding],
     restores: Sequence[RestoreFacts],
     unreadable_records: Iterable[Path] = (),
 ) -> ClusterStatus:
     """Complete the status from inside the cluster with what only this machine knows.
 
-    A local finding replaces the cluster's findings with the same subject. All others stay, even if this machine sees
-    nothing wrong with the escrow bundle.
+    A local finding replaces the cluster's findings with the same subject.
 
     Args:
-        escrow: counts only if this machine has exported a bundle.
+        unstored_key: the finding about a recovery key that is still on this machine, if it is.
         restores: the verified restores of everything that this machine has run.
     """
-    local_findings = list(check_escrow_facts(escrow)) if escrow.exported_at else []
+    local_findings = list(unstored_key)
     local_findings += check_records(unreadable_records)
     local_subjects = {finding.subject for finding in local_findings}
     remote_findings = [finding for finding in status.findings if finding.subject not in local_subjects]
@@ -133,8 +132,8 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_restores(facts.restores)
 
     # These make even a fresh, verified backup unsafe.
-    if facts.escrow is not None:
-        yield from check_escrow_facts(facts.escrow)
+    if facts.recovery is not None:
+        yield from facts.recovery.findings
     yield from check_onsite_vaults(facts.onsite_vaults)
     yield from facts.vault_keys
     yield from facts.deletable
@@ -148,11 +147,11 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
 
 
 def _rank(findings: Iterable[Finding]) -> tuple[Finding, ...]:
-    """Sort the worst first, and the escrow bundle last within its severity.
+    """Sort the worst first, and the recovery key last within its severity.
 
-    A user works from the top. Most fixes change drkit.yaml, which would outdate a bundle that was already moved away.
+    A user works from the top, and a fix that moves the vaults makes a new key.
     """
-    return tuple(sorted(findings, key=lambda finding: (-finding.severity.rank, topic_of(finding) == ESCROW)))
+    return tuple(sorted(findings, key=lambda finding: (-finding.severity.rank, topic_of(finding) == RECOVERY_KEY)))
 
 
 def _verdict(findings: Sequence[Finding]) -> str:

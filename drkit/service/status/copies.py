@@ -9,6 +9,8 @@ from drkit.common.errors import DrkitError, NoSuchPoint
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_age, join_truncated
 from drkit.copy.run import sources_to_copy
+from drkit.recovery.key import read_record
+from drkit.recovery.store import bucket_directory
 from drkit.service.status.facts import CopyFacts
 from drkit.service.status.findings import risk
 from drkit.service.status.model import OVERDUE
@@ -56,7 +58,20 @@ def _read_copy(site: Site, copy: StoredCopy, catalog: Catalog | None, age_limit:
         locked_until=newest.locked_until,
         age_limit=age_limit,
         overdue_sources=() if catalog is None else _overdue_sources(site, copy, catalog, indexes, cutoff),
+        has_configuration=_has_configuration(site, listing.indexes),
     )
+
+
+def _has_configuration(site: Site, indexes: Iterable[CopyIndex]) -> bool:
+    try:
+        record = read_record(site.file)
+    except DrkitError:
+        record = None
+    if record is None:  # that has a finding of its own
+        return True
+
+    locked = [index.configuration for index in indexes if index.locked_until > datetime.now(UTC)]
+    return any(piece and bucket_directory(record) in piece.key for piece in locked)
 
 
 def _overdue_sources(
@@ -95,6 +110,8 @@ def check_copies(copies: Iterable[CopyFacts], now: datetime) -> Iterator[Finding
             yield risk(subject, message, "drkit copy", code=OVERDUE)
         elif copy.locked_until <= now:
             yield risk(subject, f"the lock of the copy {copy.name} has ended", "drkit copy")
+        elif not copy.has_configuration:
+            yield risk(subject, f"the recovery key does not open the copy {copy.name}", "drkit copy")
         elif copy.overdue_sources:
             names = join_truncated(copy.overdue_sources, _MAX_NAMED_SOURCES)
             yield risk(subject, f"the copy {copy.name} has no recent backup of {names}", "drkit copy", code=OVERDUE)

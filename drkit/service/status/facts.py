@@ -1,4 +1,4 @@
-"""The facts behind the status: vaults, points, restores, drills, jobs and the escrow bundle."""
+"""The facts behind the status: vaults, points, restores, drills, jobs and the recovery key."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from drkit.common.values import PreciseTimestamp, Timestamp
 from drkit.drill.verdict import Verdict
 from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.providers.hetzner.storage_box import StorageBox
+from drkit.recovery.check import RecoveryFacts
 from drkit.rehearsal.record import RehearsalRecord
 from drkit.vault.fill_level import Measurement
 from drkit.vault.points.descriptor import Shrinkage
@@ -83,6 +84,7 @@ class CopyFacts:
         locked_until: when its lock ends.
         age_limit: the seconds after which the next copy is overdue.
         overdue_sources: the sources that were not copied within that time.
+        has_configuration: false if the recovery key would find no locked configuration in it.
     """
 
     name: str
@@ -93,6 +95,8 @@ class CopyFacts:
     locked_until: Timestamp | None = None
     age_limit: float = 0.0
     overdue_sources: tuple[str, ...] = ()
+    _: KW_ONLY
+    has_configuration: bool = True
 
 
 @dataclass(frozen=True)
@@ -230,31 +234,6 @@ class JobFacts:
     summary: str = ""
 
 
-@dataclass(frozen=True)
-class EscrowFacts:
-    """The state of the last escrow bundle."""
-
-    exported_at: Timestamp | None
-    """None without a bundle."""
-    outdated_keys: tuple[str, ...] = ()
-    """The keys that have changed since the export."""
-    missing: tuple[str, ...] = ()
-    """The secrets that the export could not include."""
-    local_file: str = ""
-    """The bundle's path, while it is still on the same disk as the keys."""
-    error: str = ""
-    """Why the bundle could not be compared with the keys."""
-    _: KW_ONLY
-    has_old_config: bool = False
-    """Whether the configuration has changed since the export."""
-    has_other_values: bool = False
-    """Whether the chart's values differ from the configuration that its Secrets and the bundle were made from."""
-    was_opened: bool = True
-    """Whether a private key is known to open the bundle."""
-    local_key: str = ""
-    """The private key that ``drkit init`` created, while it is still on this machine."""
-
-
 @dataclass(frozen=True, kw_only=True)
 class SchedulerFacts:
     """Whether the scheduler runs on this machine, or the jobs are configured to run elsewhere."""
@@ -310,8 +289,8 @@ class StatusFacts:
     drills: tuple[DrillFacts, ...] = ()
     """The newest drill of each scenario."""
 
-    escrow: EscrowFacts | None = None
-    """None if the bundle was not checked."""
+    recovery: RecoveryFacts | None = None
+    """None if the recovery key was not checked."""
     targets: tuple[Finding, ...] = ()
     """Whether a restore to each target would start."""
     restores: tuple[RestoreFacts, ...] = ()

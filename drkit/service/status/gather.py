@@ -7,15 +7,16 @@ from collections.abc import Iterable
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.source_history import read_backup_history
 from drkit.common.clock import Clock
+from drkit.common.errors import NoRepository
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
+from drkit.recovery.check import check_recovery
+from drkit.recovery.risk_record import accepted_risks
 from drkit.service.schedule import job_records
-from drkit.service.status.accepted_risks import accepted_risks
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
-from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.live_cluster import read_live_findings
 from drkit.service.status.points import describe_points, read_regular_points
@@ -66,6 +67,10 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     linked = LinkedArchives()
     reachable = {name: vault for name, vault in site.vaults.items() if name not in listings.failed}
 
+    # This precedes the reading of the accepted risks, which it restores if their record was lost.
+    unreachable = [name for name, error in listings.failed.items() if not isinstance(error, NoRepository)]
+    recovery = check_recovery(site, listed_catalog.points, unreachable)
+
     trials = failed_trials(cluster).read()
     restore_skipped = frozenset(name for name in source_names if config.verify.skips_restore(name))
 
@@ -95,7 +100,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         deep_verify_interval=configured_deep_interval(config),
         drills=read_drill_facts(cluster),
         # Whether it can come back.
-        escrow=read_escrow_facts(config, site.file),
+        recovery=recovery,
         targets=read_target_findings(site, restorable_catalog, listings, recorded, linked, reporter),
         restores=read_restores(config),
         full_restores=read_full_restores(config),

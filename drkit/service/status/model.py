@@ -8,11 +8,11 @@ from drkit.backup.source_history import BackupHistory
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Timestamp, Value
 from drkit.interfaces.continuous_archive import ContinuousStatus
+from drkit.recovery.check import RecoveryFacts
 from drkit.rehearsal.record import Outcome, RehearsalRecord
 from drkit.service.status.facts import (
     CopyFacts,
     DrillFacts,
-    EscrowFacts,
     JobFacts,
     PointFacts,
     RestoreFacts,
@@ -87,7 +87,7 @@ class ClusterStatus(Recoverability):
     """The newest finished rehearsal, or adopted rebuild."""
     continuous: tuple[ContinuousStatus, ...]
     jobs: tuple[JobFacts, ...]
-    escrow: EscrowFacts | None
+    recovery: RecoveryFacts | None
     history: BackupHistory
 
     @property

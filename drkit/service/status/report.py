@@ -137,7 +137,7 @@ def _describe_choices(status: ClusterStatus) -> Iterator[tuple[str, str]]:
 
 
 def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
-    """Return a label and a value for the last verifications, the RTO, the storage, the WAL and the escrow bundle."""
+    """Return a label and a value for the last verifications, the RTO, the storage, the WAL and the recovery key."""
     rto = "not measured"
     if status.full_restores:
         latest = status.full_restores[0]
@@ -165,11 +165,8 @@ def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
         lag = "unknown" if stream.lag_seconds is None else f"{stream.lag_seconds} s"
         entries.append((f"WAL lag of {stream.source}", lag))
 
-    if status.escrow is not None:
-        exported = "none" if status.escrow.exported_at is None else _ago(status, status.escrow.exported_at)
-        if status.escrow.outdated_keys:
-            exported += ", older than the keys"
-        entries.append(("escrow bundle", exported))
+    if status.recovery is not None:
+        entries.append(("recovery key", status.recovery.name or "none"))
 
     return entries
 

@@ -11,13 +11,15 @@ from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
+from drkit.recovery.check import check_stored
+from drkit.recovery.publish import keep_published
+from drkit.recovery.risk_record import accepted_risks
 from drkit.rehearsal.record import RehearsalRecord
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
 from drkit.service.monitor.deliveries import assess_deliveries
-from drkit.service.status.accepted_risks import RISK, accepted_risks, record_acceptance, risk_name
+from drkit.service.status.accepted_risks import RISK, record_acceptance, risk_name
 from drkit.service.status.assess import add_local_facts, assess_status
-from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.findings import risk
 from drkit.service.status.gather import gather_facts
@@ -55,9 +57,8 @@ def read_status(site: Site, reporter: Reporter) -> StatusResult:
             message = f"drkit is not working in the cluster: {error.message}"
             delivery_problems = [risk("chart", message, error.hint)]
         else:
-            escrow = read_escrow_facts(config, site.file)
             restores = read_full_restores(config)
-            status = add_local_facts(remote_status, escrow, restores, list_unreadable_records())
+            status = add_local_facts(remote_status, check_stored(site), restores, list_unreadable_records())
             return StatusResult(status, vault_error=None)
     else:
         delivery_problems = list(assess_deliveries(config, clock.now()))
@@ -98,10 +99,11 @@ def accept_risks(site: Site, names: Sequence[str], reporter: Reporter) -> list[F
 
     accepted = [finding.subject.removeprefix(f"{RISK}/") for finding in risks]
     record_acceptance(site.config.cluster.name, accepted, SystemClock().now())
+    keep_published(site, reporter)
     return risks
 
 
-def revoke_risks(site: Site, names: Sequence[str]) -> None:
+def revoke_risks(site: Site, names: Sequence[str], reporter: Reporter) -> None:
     """Let accepted risks count again, or raise ``UsageError`` if one was not accepted."""
     record = accepted_risks(site.config.cluster.name)
     accepted = record.read()
@@ -111,6 +113,7 @@ def revoke_risks(site: Site, names: Sequence[str]) -> None:
             raise UsageError(f"{name} is not an accepted risk", "list them: drkit accept risk")
 
     record.write(accepted)
+    keep_published(site, reporter)
 
 
 def _explain_vault_error(facts: StatusFacts) -> DrkitError | None:

@@ -1,4 +1,4 @@
-"""Find backups and escrow bundles that would be lost together with what they protect.
+"""Find backups that would be lost together with what they protect.
 
 A vault is *on-site* if it is on this machine's own disk, or on one of the cluster's k3s servers. A vault elsewhere can
 still be lost with the cluster, if both are in one Hetzner account.
@@ -13,7 +13,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from drkit.cluster.nodes.inventory import is_local_address
-from drkit.common import state
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.config.copy_section import is_at_hetzner
@@ -131,20 +130,3 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
         yield note(ONE_ACCOUNT, message, "drkit runbook account-lost")
     else:
         yield risk(ONE_ACCOUNT, message, "drkit init  # offers a locked bucket", code=ACCEPTABLE)
-
-
-def is_on_same_disk_as_keys(config: Config, file: Path) -> bool:
-    """Return whether ``file`` exists on the root file system, or on that of drkit's state or of a passphrase."""
-    device = _device(file)
-    if device is None:
-        return False
-
-    passphrases = [vault.passphrase.file for vault in config.vaults.values() if vault.passphrase.file]
-    return any(_device(path) == device for path in (Path("/"), state.state_dir(), *passphrases))
-
-
-def _device(path: Path) -> int | None:
-    try:
-        return path.stat().st_dev
-    except OSError:
-        return None

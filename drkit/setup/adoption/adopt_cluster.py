@@ -1,19 +1,17 @@
-"""``drkit adopt``: switch the configuration, back up, export a bundle, start the schedule, and verify.
+"""``drkit adopt``: switch the configuration, publish it, back up, start the schedule, and verify.
 
 After a restore, ``drkit.yaml`` still names the lost cluster, so nothing backs up the new one. Adoption changes that.
 
 Adoption is not a step of the restore. It starts once the journal and the report say that the restore has finished, and
 it changes nothing on the new nodes that a backup would not.
 
-Each of its *parts*, such as the backup or the export, can be repeated. A part that fails reports that as a finding, and
+Each of its *parts*, such as the backup, can be repeated. A part that fails reports that as a finding, and
 the parts that do not need it still run.
 """
 
 from __future__ import annotations
 
 import logging
-import os
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -21,20 +19,18 @@ from functools import partial
 from pathlib import Path
 
 from drkit.backup.run import BackupReport, BackupRequest, backup
-from drkit.common import process, state
+from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter, unexpected_error
 from drkit.common.text_format import join_truncated
-from drkit.config.loader import load_config, read_config_text
+from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import source_names
-from drkit.escrow.bundle import Identity
-from drkit.escrow.check_bundle import verify_bundle
-from drkit.escrow.export_bundle import ExportRecord, compare_escrow, last_export
-from drkit.escrow.install_bundle import keep_opened_bundle
-from drkit.escrow.renew_bundle import renew_bundle
+from drkit.recovery.addresses import why_outdated
+from drkit.recovery.install import move_to_disk
+from drkit.recovery.key import read_record
 from drkit.restore.previous_runs import find_adoptable, find_conflicting, find_database_restore, read_previous
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import RestoreReport, build_report
@@ -45,10 +41,10 @@ from drkit.setup.adoption.real_rebuild import record_real_rebuild
 from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
 from drkit.setup.lock import lock_setup
+from drkit.setup.recovery_key import publish_everywhere
 from drkit.setup.start_jobs import start_jobs
 from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
-from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
 from drkit.verify.run import VerifyRequest, describe_deep_verification, verify
 
@@ -60,11 +56,8 @@ _RETRY_COMMAND = "drkit adopt"
 _log = logging.getLogger(__name__)
 
 
-def adopt_cluster(file: Path, identity: Identity | None, reporter: Reporter) -> tuple[Finding, ...]:
+def adopt_cluster(file: Path, reporter: Reporter) -> tuple[Finding, ...]:
     """Adopt the last cluster or databases that this machine has restored, or else the configured ones.
-
-    Args:
-        identity: a private key with which to test the escrow bundle. Without one, the user is asked to test it.
 
     Returns:
         The outcome of each part, including the failures.
@@ -84,19 +77,17 @@ def adopt_cluster(file: Path, identity: Identity | None, reporter: Reporter) -> 
     restore = find_adoptable(config, restores) or find_database_restore(config, restores)
     if restore is None:
         _log.info("adopting what is configured: this machine has no restore to adopt")
-        return tuple(_Adoption(file, history=None, identity=identity, reporter=reporter).run())
+        return tuple(_Adoption(file, history=None, reporter=reporter).run())
 
     _log.info("adopting the result of restore %s", restore.restore_id)
     history = read_history(restore.path)
-    findings = tuple(_Adoption(file, history, identity, reporter).run())
+    findings = tuple(_Adoption(file, history, reporter).run())
 
     _update_report(build_report(history.plan, history), findings)
     return findings
 
 
-def adopt_after_restore(
-    file: Path, report: RestoreReport, identity: Identity | None, reporter: Reporter
-) -> RestoreReport:
+def adopt_after_restore(file: Path, report: RestoreReport, reporter: Reporter) -> RestoreReport:
     """Adopt what a restore has just built, and return its report with the outcome of the adoption.
 
     Errors and signals become findings, because the user must get the report of the restore in any case.
@@ -104,7 +95,7 @@ def adopt_after_restore(
 
     def adopt() -> Iterator[Finding]:
         journal = open_journal(report.target, report.restore)
-        return _Adoption(file, read_history(journal.path), identity, reporter).run()
+        return _Adoption(file, read_history(journal.path), reporter).run()
 
     findings: list[Finding] = []
     try:
@@ -128,12 +119,9 @@ def _update_report(report: RestoreReport, findings: Iterable[Finding]) -> Restor
 class _Adoption:
     """One run through the parts. Without the ``history`` of a restore, the configuration is adopted as it is."""
 
-    def __init__(
-        self, file: Path, history: RestoreHistory | None, identity: Identity | None, reporter: Reporter
-    ) -> None:
+    def __init__(self, file: Path, history: RestoreHistory | None, reporter: Reporter) -> None:
         self._file = file
         self._history = history
-        self._identity = identity
         self._reporter = reporter
 
         self._is_configured = False
@@ -146,9 +134,8 @@ class _Adoption:
                 yield from self._protect()
 
     def _protect(self) -> Iterator[Finding]:
-        # The backup comes first, because the bundle takes the new token of k3s from it.
+        yield from _run_part("recovery key", self._publish, consequence="a new machine would get the old settings")
         yield from _run_part("backup", self._back_up, consequence=NOT_ADOPTED.message)
-        yield from _run_part("escrow", self._export_bundle, consequence="there is no current escrow bundle")
 
         config = load_config(self._file)
         start_schedule = partial(start_jobs, self._file, self._reporter)
@@ -169,8 +156,8 @@ class _Adoption:
             yield from _run_part("rehearsal", record_proof, consequence="the rebuild does not count as a rehearsal")
 
     def _configure(self) -> Iterator[Finding]:
-        # If the configuration is from an escrow bundle that was opened in memory, this moves it and its keys to disk.
-        self._file = keep_opened_bundle(self._file)
+        # If the configuration was opened in memory, this moves it and its keys to disk.
+        self._file = move_to_disk(self._file)
         before = load_config(self._file)
 
         if self._history:
@@ -199,32 +186,22 @@ class _Adoption:
 
         yield from report.shrinkage  # the sources that have lost much of their data, unless the user has accepted that
 
-    def _export_bundle(self) -> Iterator[Finding]:
-        """Export an escrow bundle if the last one is missing or outdated. Otherwise test that one, if possible."""
-        config = load_config(self._file)
-        record_file = last_export(config.cluster.name)
-        last = record_file.read()
+    def _publish(self) -> Iterator[Finding]:
+        site = open_site(self._file)
+        record = read_record(self._file)
+        if record is None:
+            yield Finding(severity=Severity.WARNING, message="there is no recovery key", hint="drkit init")
+            return
+        if reason := why_outdated(site.config, record):
+            yield Finding(message=f"the recovery key {reason}", hint="drkit init")
+            return
 
-        # Without an earlier export, compare_escrow reports a failure. drkit.yaml then only supplies the directory.
-        bundle = Path(last.file) if last else self._file
-        if compare_escrow(config, read_config_text(self._file)).is_failure:
-            bundle = self._new_bundle_path(config, beside=bundle)
-            with self._reporter.task("exporting an escrow bundle"):
-                renew_bundle(config, self._file, bundle, self._identity)
-        elif self._identity and bundle.exists():
-            verify_bundle(bundle, self._identity)
-
-        yield _advise_on_bundle(bundle, record_file.read())
-
-    def _new_bundle_path(self, config: Config, *, beside: Path) -> Path:
-        """Prefer the place of the last bundle, which may be a drive for that purpose, but never reuse its name."""
-        name = f"{slug(config.cluster.name)}-{SystemClock().now():%Y%m%dT%H%M%SZ}.escrow.age"
-        directory = beside.parent
-        if os.access(directory, os.W_OK) and not state.is_in_memory(directory):
-            return directory / name
-
-        _log.info("writing the bundle beside %s: %s is in memory, or not writable", self._file, directory)
-        return self._file.with_name(name)
+        sealed = publish_everywhere(site, self._reporter)
+        if sealed.missing:
+            message = f"the recovery key would not get {', '.join(sealed.missing)}"
+            yield Finding(message=message, hint="drkit keys publish")
+        else:
+            yield _done(f"the recovery key {record.name} stays valid")
 
     def _test_notification(self) -> Iterator[Finding]:
         config = load_config(self._file)
@@ -307,25 +284,6 @@ def _list_failures(report: BackupReport) -> list[str]:
     if failed:
         return sorted(failed)
     return [f"vault {name}" for name in report.incomplete_in]
-
-
-def _advise_on_bundle(bundle: Path, record: ExportRecord | None) -> Finding:
-    """Return what the user has to do next with the current bundle: complete it, test it, or move it away."""
-    if record and record.missing:
-        return Finding(message=f"the escrow bundle is missing {', '.join(record.missing)}", hint="drkit keys export")
-
-    if record and not record.opened:
-        return Finding(
-            severity=Severity.WARNING,
-            message=f"test the escrow bundle {bundle}, then move it off this machine",
-            hint=f"drkit keys check --bundle {shlex.quote(str(bundle))} --identity PRIVATE_KEY",
-        )
-
-    if bundle.exists():
-        message = f"move the escrow bundle {bundle} off this machine; it replaces the old one, with the same key"
-        return Finding(severity=Severity.WARNING, message=message, hint="drkit status")
-
-    return _done("the escrow bundle is up to date")
 
 
 def _done(message: str) -> Finding:

@@ -26,8 +26,8 @@ from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.values import Value, to_document
 from drkit.config.in_pod import (
     AUTHORITIES_KEY,
-    BUNDLE_KEY,
     DATABASES_SIGNING_KEY,
+    RECOVERY_RECORD_KEY,
     SETUP_KEY,
     PodSetup,
     database_vaults,
@@ -39,11 +39,9 @@ from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
 from drkit.config.sections import Server
 from drkit.drill.scenario_files import DIRECTORY as SCENARIO_DIRECTORY
-from drkit.escrow.collect_keys import SIGNING_KEY, read_reference
-from drkit.escrow.export_bundle import read_exported_bundle
+from drkit.recovery.collect import SIGNING_KEY, read_reference
+from drkit.recovery.key import read_record
 from drkit.service.in_cluster.chart_release import SERVICE, ChartRelease, chart_settings
-from drkit.service.in_cluster.published_escrow import ESCROW_KEY, publish_escrow
-from drkit.service.status.escrow import read_escrow_facts
 from drkit.setup.chart.values import require_read_credentials, require_usable_in_pods
 from drkit.sources.kinds import database_kinds
 from drkit.vault.points import signing
@@ -98,7 +96,7 @@ def update_secrets(file: Path) -> bool:
         Whether a Secret or the ConfigMap has changed. The Deployment's pod is then restarted.
 
     Raises:
-        PreflightFailed: no escrow bundle was exported, or the cluster is a restored one that is not adopted.
+        PreflightFailed: there is no recovery key, or the cluster is a restored one that is not adopted.
         ConfigurationError: a key cannot be read, or a pod could not use it.
         SourceFailed: the API does not respond, or denies the access.
     """
@@ -162,26 +160,19 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
     require_usable_in_pods(config)
     require_read_credentials(config)
 
-    escrow = read_escrow_facts(config, file)
+    recovery = read_record(file)
     signer = signing.existing_signer(config)
-    if escrow.exported_at is None or signer is None:
-        raise PreflightFailed("drkit dies with the cluster, so it needs an exported escrow bundle", "drkit init")
+    if recovery is None or signer is None:
+        raise PreflightFailed("drkit dies with the cluster, so it needs a recovery key", "drkit init")
 
     groups: SecretGroups = {group: {} for group in GROUPS}
     for setting, content in _read_keys(config, nodes):
         group = _group_of(config, setting)
         groups[group][secret_key(config, setting)] = content
 
-    # The pods get a digest of each key that was read above, to notice a change that makes the escrow bundle outdated.
-    tracked_keys: dict[str, bytes] = {}
-    for entries in groups.values():
-        tracked_keys.update(entries)
+    groups["signing"][RECOVERY_RECORD_KEY] = _as_json(recovery)
 
     setup = _describe_cluster(config, nodes, restore)
-    groups["service"][ESCROW_KEY] = _as_json(publish_escrow(escrow, file, setup, tracked_keys))
-    if config.copies:
-        groups["copies"][BUNDLE_KEY] = read_exported_bundle(config, file)
-
     trusted_keys = "".join(f"{key}\n" for key in sorted(signing.load_verifier(config).keys))
     groups["setup"] = {
         SETUP_KEY: _as_json(setup),
@@ -293,7 +284,7 @@ def _write_scenarios(release: ChartRelease, file: Path) -> bool:
     """Put the scenarios beside ``drkit.yaml`` into their ConfigMap, and return whether that has changed."""
     directory = file.resolve().parent / SCENARIO_DIRECTORY
     if not directory.is_dir():
-        # An escrow bundle has no scenarios, so a machine that was set up from one must not remove the cluster's.
+        # The recovery key opens no scenarios, so a machine that was set up with it must not remove the cluster's.
         return False
 
     texts = {path.name: path.read_text(encoding="utf-8") for path in directory.glob("[!.]*.yaml")}

@@ -20,8 +20,9 @@ from drkit.common.findings import Finding
 from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
+from drkit.config.secrets import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.config.sections import Secret
-from drkit.escrow.key_rotation import NEXT_SUFFIX, PREVIOUS_SUFFIX
+from drkit.recovery.key import record_file
 from drkit.vault.points.signing import public_key_path
 
 _KEYGEN_SECONDS = 20.0
@@ -104,6 +105,7 @@ def _sensitive_files(config: Config, config_file: Path | None) -> _SensitiveFile
 
     if config_file is not None:
         trusted.add(config_file)
+        private.add(record_file(config_file))
     if config.signing_key.file is not None:
         trusted.add(public_key_path(config.signing_key.file))
     if isinstance(config.cluster.kubeconfig, Path):

@@ -20,12 +20,11 @@ from drkit.common.errors import DrkitError, HostKeyError, NoRepository, Prefligh
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import make_reporter
 from drkit.common.values import Value
-from drkit.config.loader import read_config_text
 from drkit.config.model import Config
-from drkit.escrow.export_bundle import compare_escrow
+from drkit.recovery.check import check_recovery
+from drkit.recovery.key import read_record
 from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
-from drkit.service.status.escrow import check_escrow_facts, read_escrow_facts
 from drkit.setup.checks import hetzner, service, vaults
 from drkit.setup.checks.cluster import cluster_access_checks
 from drkit.setup.checks.copies import copy_checks
@@ -100,7 +99,7 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
         else:
             results += _check_restores(file)
 
-    results.append(_check_escrow(config, file).replace(subject="escrow"))
+    results.append(_check_recovery_key(file).replace(subject="recovery key"))
 
     checks = [running.check for running in (*running_basic, *running_other, *running_security)]
     return CheckReport.of(_without_repeated_causes(results, checks))
@@ -218,23 +217,18 @@ def _check_restores(file: Path) -> list[Finding]:
         return [warning(f"cannot be checked: {error.message}", error.hint).replace(subject="restore")]
 
 
-def _check_escrow(config: Config, file: Path) -> Finding:
-    """Warn if the escrow bundle is missing or outdated. Errors only warn too: another check reports their cause."""
-    if config.is_in_pod:
-        # The record of the export is on the user's machine. A pod has what that machine has put into its Secret.
-        problems = check_escrow_facts(read_escrow_facts(config, file))
-        if problem := next(problems, None):
-            return warning(problem.message, problem.hint)
-        return passed("exported, and nothing has changed since")
-
+def _check_recovery_key(file: Path) -> Finding:
+    """Warn if a new machine would not get everything. Errors only warn too: another check reports their cause."""
     try:
-        finding = compare_escrow(config, read_config_text(file))
+        read_record(file)  # its error has a better hint than the finding
+        recovery = check_recovery(open_site(file))
     except DrkitError as error:
         return warning(f"cannot be checked: {error.message}", error.hint)
 
-    if finding.is_failure:
-        return warning(finding.message, finding.hint)
-    return finding
+    for finding in recovery.findings:
+        if finding.is_failure:
+            return warning(finding.message, finding.hint)
+    return passed(f"{recovery.name} would get all current keys")
 
 
 def trust_vault_host_keys(config: Config, fingerprint: str) -> list[str]:

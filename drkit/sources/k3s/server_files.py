@@ -29,9 +29,6 @@ from drkit.sources.k3s import file_archive, referenced_files
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.host import files as host_files
 from drkit.sources.k3s.network.tailscale import find_login
-from drkit.vault.base import Vault
-from drkit.vault.points.archive_reader import open_checked
-from drkit.vault.points.descriptor import SourceEntry
 
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
 """Both are looked for on every node, whatever its role."""
@@ -221,14 +218,3 @@ class _K3sConfigFiles:
                     self._too_large.add(path)
         except ValueError as error:
             raise SourceFailed("the node's answer is not a list of files") from error
-
-
-def read_stored_token(vault: Vault, entry: SourceEntry) -> str:
-    """Return the cluster's token from the backup of a node, for the escrow bundle. Empty if the node had none."""
-    with open_checked(vault, entry) as reader:
-        files = {path: file.content for path, file in file_archive.read_node_files(reader).items()}
-
-    settings = k3s.parse_settings(files)
-    token_file = files.get(f"{settings.server_directory}/token", b"")
-
-    return token_file.decode(errors="replace").strip() or settings.token

@@ -7,7 +7,7 @@ Each file is split into pieces. Each piece is compressed with gzip, encrypted wi
     CLUSTER/POINT/VAULT/SOURCE/PATH.000000.gz.age   a file of a volume's Borg repository
     CLUSTER/POINT/VAULT/SOURCE.files.000000.gz.age  the list of those files, a ``RepositoryFiles``
     CLUSTER/wal/ARCHIVE.000000.gz.age               WAL or a base backup
-    CLUSTER/escrow/TIME.escrow.age                  the escrow bundle, as it was exported
+    CLUSTER/recovery/FINGERPRINT/TIME.age           the sealed configuration, as it is beside the vault
     CLUSTER/index/TIME.gz.age                       a signed ``CopyIndex``, stored after all that it names
 
 A volume's data is not in the vault, but in a *linked* Borg repository beside it. Its copy is a Borg repository too.
@@ -46,7 +46,7 @@ _GZIP_WINDOW_BITS = 16 + zlib.MAX_WBITS
 
 _Hash = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 """A hash is validated because it becomes the name of a local file, and a thief of the signing key can choose it."""
-AgeRecipient = pyrage.x25519.Recipient | pyrage.ssh.Recipient
+AgeRecipient = pyrage.x25519.Recipient
 
 
 class Piece(Value):
@@ -91,14 +91,14 @@ class RepositoryFiles(Value):
 
 
 class CopyIndex(Value):
-    """What was copied together, under one lock: a recovery point, some WAL, or the escrow bundle."""
+    """What was copied together, under one lock: a recovery point, some WAL, or the sealed configuration."""
 
     key: str
     """The index's own key in the bucket. It is signed, so that the index is invalid under any other key."""
     created: Timestamp
     locked_until: Timestamp
     point: str = ""
-    """The id of the recovery point. Empty for WAL and for the escrow bundle."""
+    """The id of the recovery point. Empty for WAL and for the sealed configuration."""
     sources: tuple[str, ...] = ()
     """The names of the point's sources that were copied."""
     archives: tuple[CopiedArchive, ...] = ()
@@ -107,11 +107,11 @@ class CopyIndex(Value):
 
     That list is too large to be part of the index, which every listing of the copy reads.
     """
-    escrow: Piece | None = None
-    """The escrow bundle. It is encrypted already, so it is stored and checksummed as it is."""
+    configuration: Piece | None = None
+    """The sealed configuration. It is encrypted already, so it is stored and checksummed as it is."""
 
     def pieces(self) -> Iterator[Piece]:
-        """Yield the pieces of ``archives``, but not those of ``linked`` and ``escrow``."""
+        """Yield the pieces of ``archives``, but not those of ``linked`` and ``configuration``."""
         for archive in self.archives:
             yield from archive.pieces()
 
@@ -141,7 +141,7 @@ def decode_piece(stored: bytes, identities: Sequence[pyrage.x25519.Identity], la
         content = decompressor.decompress(compressed, max_length=2 * PIECE_BYTES)
     except (pyrage.DecryptError, zlib.error, OSError) as error:
         if "No matching keys" in str(error):  # pyrage has one class for all failures to decrypt
-            raise WrongKey(f"{label} does not open with age_key", "get the key from the escrow bundle") from error
+            raise WrongKey(f"{label} does not open with age_key", "get it: drkit keys open --output DIR") from error
         raise VerificationFailed(f"{label} is damaged: {error}") from error
 
     if not decompressor.eof:

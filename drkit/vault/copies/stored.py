@@ -107,7 +107,7 @@ class StoredCopy:
         if self._list_indexes():
             raise WrongKey(
                 f"{file} is missing, but {self.bucket.label} has copies that it opens",
-                "get it from the escrow bundle with drkit keys open; or, to start again, add a new prefix to the url",
+                "get it with `drkit keys open --output DIR`; or, to start again, add a new prefix to the url",
             )
 
         _log.info("creating an age key for copy %s: it has none, and its bucket has no index yet", self.name)
@@ -238,7 +238,7 @@ class StoredCopy:
         """Return a piece's content, or raise ``VerificationFailed`` unless it is what the index signs.
 
         Args:
-            decrypt: false for the escrow bundle, which is stored as it is.
+            decrypt: false for the sealed configuration, which is stored as it is.
         """
         label = f"copy {self.name}: {piece.key}"
         content = self.bucket.get(piece.location)

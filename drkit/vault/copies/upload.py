@@ -1,4 +1,4 @@
-"""How ``drkit copy`` uploads a recovery point, some WAL or the escrow bundle to an S3 bucket with Object Lock.
+"""How ``drkit copy`` uploads a recovery point, some WAL or the configuration to an S3 bucket with Object Lock.
 
 Each file is split into *pieces*, and each piece becomes one compressed, encrypted and locked object. The signed *index*
 that names them is stored last, and readers ignore all pieces without one. A journal of the finished pieces on this
@@ -51,7 +51,7 @@ class CopyUpload:
     Add the files, put their pieces into the result of ``start_index``, and pass that to ``seal``.
 
     Args:
-        subject: a recovery point's id, ``wal`` or ``escrow``. It names the journal.
+        subject: a recovery point's id, ``wal`` or ``configuration``. It names the journal.
         recipients: the public keys to encrypt to, besides the copy's own.
 
     Attributes:

@@ -229,6 +229,8 @@ class PointContents(Value):
     """The end of the time that the user gave with ``--keep``. It replaces the vaults' ``keep.manual``."""
     note: str = ""
     """The user's own words about the point."""
+    configuration: int = 0
+    """The number of the sealed configuration that was published before this point; 0 if that is unknown."""
     format: int = FORMAT
 
     def label(self, source: SourceEntry) -> str:
@@ -278,6 +280,7 @@ class Descriptor(PointContents):
             manual=self.manual,
             keep_until=self.keep_until,
             note=self.note,
+            configuration=self.configuration,
         )
 
 
@@ -299,6 +302,7 @@ class Summary(Value):
     manual: bool = False
     keep_until: Timestamp | None = None
     note: str = ""
+    configuration: int = 0
     delegated: bool = False
     """Whether it is signed with a delegated key, which has no authority over backups of the cluster. Set on reading."""
 

@@ -38,8 +38,8 @@ _KEY_PREFIX = "ed25519:"
 _DELEGATION_HEADER = "Delegation: "
 """In the file of a delegated key, this and the key's public form are the line before the PEM block."""
 
-RecordKind = Literal["verified", "accepted", "rollback", "wal", "image", "copy"]
-"""What a record is about: a verification, accepted shrinkage, a rollback, WAL, drkit's image, or a copy's index."""
+RecordKind = Literal["verified", "accepted", "rollback", "wal", "image", "copy", "configuration"]
+"""What a record is about. ``accepted`` is shrinkage, ``image`` is drkit's image, and ``copy`` is a copy's index."""
 
 
 class _Delegation(NamedTuple):

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed
+from drkit.common.progress import PlainReporter
 from drkit.config import secrets
 from drkit.config.in_pod import KEYS_DIRECTORY, SETUP_KEY
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import Secret, Server
+from drkit.recovery.check import check_recovery
+from drkit.recovery.fetch import FetchRequest, fetch_configuration
+from drkit.recovery.key import record_file, require_record
+from drkit.recovery.publish import Effort, publish
+from drkit.recovery.risk_record import accepted_risks
 from drkit.service.schedule.jobs import configured_jobs
-from drkit.service.status.escrow import check_escrow_facts, read_escrow_facts
 from drkit.vault.points import signing
+from drkit.vault.site import open_site
+from tests.support.builders import NOON
 from tests.support.chart import COMPONENTS, EVERY_OPTION, HOST_KEY, REQUIRED, Installation, as_component, render, vault
 
 _BOX = ("storage_box.token",)
@@ -150,40 +158,37 @@ def test_unreadable_setup_names_the_remedy(machine: Installation) -> None:
     assert "helm upgrade" in caught.value.hint
 
 
-def test_no_secret_is_collected_without_an_export(machine: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(machine.directory / "blank"))
-    with pytest.raises(PreflightFailed, match="exported escrow bundle"):
+def test_no_secret_is_collected_without_a_recovery_key(machine: Installation) -> None:
+    record_file(machine.file).unlink()
+    with pytest.raises(PreflightFailed, match="needs a recovery key"):
         machine.collect()
 
 
-@pytest.mark.parametrize(
-    ("change", "problem"),
-    [
-        ("nothing", ""),
-        ("the chart's settings", ""),
-        ("the values", "another drkit.yaml"),
-        ("a Secret", "older than vaults.cluster.passphrase"),
-        ("a key before the Secrets", "older than vaults.cluster.passphrase"),
-        ("the record", "no escrow"),
-    ],
-)
-def test_deployment_knows_whether_the_bundle_is_current(machine: Installation, change: str, problem: str) -> None:
-    if change == "a key before the Secrets":
-        (machine.directory / "cluster.passphrase").write_text("rotated")
+@pytest.mark.slow
+def test_pods_check_the_sealed_configuration_and_add_to_it(
+    machine: Installation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pod = machine.mount("service", machine.collect())
+    key = machine.use_local_vaults(pod)
+    publish(open_site(machine.file), require_record(machine.file), Effort.TAKE_OVER)
+    sealed_by_the_user = fetch_configuration(FetchRequest(key=key), PlainReporter())
 
-    groups = machine.collect()
-    values = dict(machine.values)
-    match change:
-        case "the chart's settings":
-            values["kubernetes"] = EVERY_OPTION["kubernetes"]
-        case "the values":
-            values["fingerprints"] = "content"
-        case "a Secret":
-            groups["cluster"]["vaults.cluster.passphrase"] = b"edited"
-        case "the record":
-            del groups["service"]["escrow.json"]
+    def findings() -> list[tuple[str, str]]:
+        return [(finding.severity, finding.message) for finding in check_recovery(open_site(pod)).findings]
 
-    file = machine.mount("service", groups, render(values))
+    monkeypatch.setenv("XDG_STATE_HOME", str(machine.directory / "claim"))
     with as_component("service"):
-        messages = [finding.message for finding in check_escrow_facts(read_escrow_facts(load_config(file), file))]
-    assert [problem in message for message in messages] == ([True] if problem else []), messages
+        assert findings() == []
+
+        pod.write_text(json.dumps(json.loads(pod.read_text()) | {"fingerprints": "content"}))
+        assert findings() == [("note", "the chart's values differ from the published drkit.yaml")]
+
+        (pod.parent / KEYS_DIRECTORY / "vaults.cluster.passphrase").write_text("edited")
+        assert findings() == [("error", "the recovery key would not get the current vaults.cluster.passphrase")]
+
+        accepted_risks("shop").write({"one-account": NOON})
+        publish(open_site(pod), require_record(pod), Effort.IF_CHANGED)
+
+    opened = fetch_configuration(FetchRequest(key=key), PlainReporter())
+    assert opened.files == sealed_by_the_user.files
+    assert opened.sealed.accepted_risks == {"one-account": NOON}

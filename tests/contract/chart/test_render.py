@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from drkit import __version__
+from drkit.config.in_pod import RECOVERY_RECORD_KEY
 from drkit.config.job_sections import ScheduleConfig
 from drkit.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
 from drkit.config.model import Config
-from drkit.service.in_cluster.published_escrow import ESCROW_KEY
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.setup.config_file import render_config
 from drkit_lab.packages import HELM_VERSION
@@ -164,7 +164,7 @@ def test_changed_values_replace_the_deployments_pod() -> None:
 
 def test_what_init_writes_is_accepted() -> None:
     written = yaml.safe_load(render_config(REFERENCE))
-    assert "backup-cluster" in render(written | {key: REQUIRED[key] for key in ("notify", "escrow", "kubernetes")}).pods
+    assert "backup-cluster" in render(written | {key: REQUIRED[key] for key in ("notify", "kubernetes")}).pods
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,6 @@ def test_what_init_writes_is_accepted() -> None:
         ({"notify": {"ping": {"backup": "https://hc-ping.com/secret"}}}, "/notify/ping/backup"),
         ({"notify": {}}, "dead man's switch"),
         ({"notify": {"ping": {"prune": {"file": "url"}}}}, "dead man's switch"),
-        ({"escrow": {"recipients": []}}, "exported escrow bundle"),
         ({"vaults": {"cluster": vault("cluster", url="/srv/vault")}}, "vaults.cluster.url: a directory"),
         ({"drills": {"watchdog": "local"}}, "local watchdog"),
     ],
@@ -190,15 +189,17 @@ def test_chart_without_values_names_the_first_step() -> None:
     assert "the values are your drkit.yaml; run: drkit init" in run_helm("template", values={}).stderr
 
 
-def test_installation_requires_the_secret_that_records_an_export(tmp_path: Path) -> None:
+def test_installation_requires_the_secret_that_records_a_recovery_key(tmp_path: Path) -> None:
     with memory_api() as api:
         api.resources.append(SECRETS)
         api.add(NAMESPACES, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}})
         arguments = ("template", "--dry-run=server", "-n=drkit", f"--kubeconfig={kubeconfig(tmp_path, api.url)}")
-        assert "Secret drkit/drkit-service records no export" in run_helm(*arguments, values=REQUIRED).stderr
-        metadata = {"name": "drkit-service", "namespace": "drkit"}
-        api.add(SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {ESCROW_KEY: "e30="}})
-        assert "records no export" not in run_helm(*arguments, values=REQUIRED).stderr
+        assert "Secret drkit/drkit-signing records no recovery key" in run_helm(*arguments, values=REQUIRED).stderr
+        metadata = {"name": "drkit-signing", "namespace": "drkit"}
+        api.add(
+            SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {RECOVERY_RECORD_KEY: "e30="}}
+        )
+        assert "records no recovery key" not in run_helm(*arguments, values=REQUIRED).stderr
 
 
 def test_no_secret_is_rendered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from typer.testing import CliRunner, Result
 
 from drkit.cli.main import app
 from drkit.config.loader import load_config
+from tests.support.recovery_key import PasswordManager
 from tests.support.site import DRKIT, Site
 from tests.support.terminal import Answers, converse
 from tests.support.vault.retention import KEEP_ONE_DAY
@@ -49,7 +50,9 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), ("Password", "mistyped")]
     answers += [("Connection", address), ("Password", site.postgres.password), (f"[{small_database}]", "")]
     places = [("Store", "me@host:dir"), ("Store", "/dev/null/backups"), ("Store", "")]
-    screen = run_init(site, [*answers, *places, ("NOTIFY_URL", ""), ("PING_URL", "")])
+    screen = run_init(
+        site, [*answers, *places, ("NOTIFY_URL", ""), ("PING_URL", ""), PasswordManager().store_and_paste]
+    )
     assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
     assert "the backup was restored in a test" in screen
     assert f"{small_database}: AT RISK" in screen
@@ -130,7 +133,7 @@ def test_second_setup_with_the_same_name_is_refused(
     drkit(*WRITE_CONFIG)
     drkit(*WRITE_CONFIG, "--config", "second/drkit.yaml")
     drkit("backup")
-    commands = ("backup", "verify", "status", "check", "schedule show", "keys export", "drill run worker-down")
+    commands = ("backup", "verify", "status", "check", "schedule show", "keys publish", "drill run worker-down")
     for command in commands:
         error = drkit(*command.split(), "--config", "second/drkit.yaml", expect=4).stderr
         assert f"{site.config} also uses the name shop" in error
@@ -175,7 +178,7 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
 
     brief = drkit("check").stdout
     detailed = drkit("check", "--verbose").stdout
-    assert "WARNING  escrow" in brief
+    assert "WARNING  recovery key" in brief
     assert "signing key" not in brief
     assert "ok       signing key" in detailed
 

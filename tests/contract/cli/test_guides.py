@@ -16,6 +16,7 @@ from drkit.sources.postgres.load.pg_restore import pg_restore_command, restore_e
 from drkit_lab.storage_box_server import run_storage_box
 from tests.support.guide_reader import fill_in
 from tests.support.http_sink import sink
+from tests.support.recovery_key import KEY_FILE, take_recovery_key
 from tests.support.runbooks import document, guide
 from tests.support.site import Site
 
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.hours
-def test_quick_start_then_verification_and_escrow(
+def test_quick_start_then_verification_and_the_recovery_key(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
     config = site.path / ".config/drkit/drkit.yaml"
@@ -31,14 +32,14 @@ def test_quick_start_then_verification_and_escrow(
     page = document("docs/quick-start.md")
     address = r"postgresql://USER:PASSWORD@HOST/(\w+)"
     page = replace(page, text=re.sub(address, lambda url: f"'{site.postgres.address(databases[url[1]])}'", page.text))
-    places = {"/media/DRIVE/": "escrow.age", "/media/OTHER_DRIVE/": "escrow-key"}
-    init, move, restore = fill_in(page, places | {"shop_restored": databases["shop_restored"]}).blocks
+    init, status, restore = fill_in(page, {"shop_restored": databases["shop_restored"]}).blocks
 
     assert "AT RISK" in site.run_block(init).out
     with sink() as receiver:
         site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/"}
         site.run("init", "--offsite", "--external-schedule")
-    assert site.run_block(move).out.startswith("shop: SAFE")
+    take_recovery_key(config.parent, site.path)
+    assert site.run_block(status).out.startswith("shop: SAFE")
     site.run_block(restore)
     with site.connect(databases["shop_restored"]) as connection:
         assert connection.execute("select count(*) from purchase").fetchone() == (2000,)
@@ -46,9 +47,9 @@ def test_quick_start_then_verification_and_escrow(
 
     site.run_runbook(guide("verify"))
 
-    page = guide("escrow")
-    export, recover = page.blocks
-    site.run_block(export)
+    pasted = {command: f"{command} --recovery-key {KEY_FILE}" for command in ("keys check", "keys open")}
+    check, recover = fill_in(guide("recovery-key"), pasted).blocks
+    site.run_block(check)
     for name in ("drkit.yaml", "databases.passphrase", "signing.key", "signing.key.pub"):
         config.with_name(name).unlink()
     assert re.search(r"\d{8}T\d{6}Z-", site.run_block(recover).out)

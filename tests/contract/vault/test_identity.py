@@ -42,7 +42,7 @@ def test_every_operation_refuses_a_repository_swapped_after_the_listing(borg_vau
     path = swap(borg_vault)
     before = borg_segments.read_files(path)
     operations: list[Callable[[BorgVault], object]] = [
-        *(store, read, BorgVault.create, BorgVault.archives, BorgVault.compact, BorgVault.check, BorgVault.export_key),
+        *(store, read, BorgVault.create, BorgVault.archives, BorgVault.compact, BorgVault.check),
         lambda vault: vault.store_files("archive", {"file": b"rows"}),
         lambda vault: vault.delete(["archive"]),
         lambda vault: vault.change_passphrase("another passphrase"),

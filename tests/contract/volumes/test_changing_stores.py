@@ -94,7 +94,7 @@ def test_rewritten_store_is_a_risk_until_it_is_stopped_accepted_or_dumped(site: 
         risks = [f"risk/source/{SOURCE}/running"]
         accept_risks(site.site, risks, PlainReporter())
         assert Severity.ERROR not in status_of_running(site)
-        revoke_risks(site.site, risks)
+        revoke_risks(site.site, risks, PlainReporter())
 
         details = site.back_up(dumps={"command/docfast/db": ["store"]}).details
         assert (details["copied_while_running"], details["dumped_while_running"], details["warnings"]) == ([], True, [])

@@ -15,11 +15,11 @@ from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.escrow.key_rotation import replace_passphrase
 from drkit.interfaces.linked_source import RepositoryShare
 from drkit.prune.run import prune
 from drkit.service.status.run import read_status
 from drkit.service.status.vault_keys import read_key_findings
+from drkit.setup.key_rotation import replace_passphrase
 from drkit.sources.kinds import linked_kind_of
 from drkit.vault.base import Archive
 from drkit.vault.borg import BorgVault, find_borg
@@ -150,8 +150,8 @@ def test_rotation_changes_the_derived_passphrase_and_can_be_repeated(site: Volum
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(BorgVault, "change_passphrase", _then_fail)
         with pytest.raises(InterruptedError):
-            replace_passphrase(site.site.config, "cluster", PlainReporter())
-    replace_passphrase(site.site.config, "cluster", PlainReporter())
+            replace_passphrase(site.site.file, "cluster", PlainReporter())
+    replace_passphrase(site.site.file, "cluster", PlainReporter())
     site.configure()
     assert site.repository.passphrase != old
     site.lose_files()

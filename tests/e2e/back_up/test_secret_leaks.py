@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote, quote_plus
 
-import pyrage
 import pytest
 from psycopg import sql
 
@@ -22,6 +21,7 @@ from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.config.loader import load_config
 from drkit.interfaces.source import SourceStream
+from drkit.recovery.key import RecoveryKey, generate_secret
 from drkit.sources.k3s import file_archive
 from drkit.vault.borg import open_vaults
 from drkit_lab.postgres import LabPostgres
@@ -31,6 +31,7 @@ from tests.support.http_sink import Sink, sink
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.leak_detector import LeakDetector, encoded_forms
+from tests.support.recovery_key import CREATE_KEY, take_recovery_key
 from tests.support.site import Site
 from tests.support.vault.engines import run_backup
 from tests.support.vault.retention import KEEP_ONE_DAY
@@ -78,17 +79,16 @@ class Owner:
         receiver: Sink,
         api: hetzner_stub.Api,
         cluster: MemoryApi,
-        identity_directory: Path,
+        key_directory: Path,
     ) -> None:
         self.site = site
         self.box = borg_server
         self.receiver = receiver
         self.cluster = cluster
 
-        key = pyrage.x25519.Identity.generate()
-        self.recipient = str(key.to_public())
-        self.identity = identity_directory / "identity"
-        self.identity.write_text(f"{key}\n")
+        self.key_directory = key_directory
+        key = RecoveryKey("shop", generate_secret())
+        self.recovery_login = key.new_record().login.public
 
         self.ping, self.message = (secrets.token_urlsafe(24) for _ in range(2))
         password = secrets.token_hex(16)
@@ -105,7 +105,7 @@ class Owner:
             "a token that the provider refuses": secrets.token_urlsafe(30),
             "k3s's token": f"K10{secrets.token_hex(32)}::server:{password}",
             "the password in k3s's token": password,
-            "the identity": str(key),
+            "the recovery key": key.secret,
             "the API's token": secrets.token_urlsafe(30),
             "a value of a Secret": make_secret("application"),
             "its next value": make_secret("application, later"),
@@ -128,6 +128,16 @@ class Owner:
         """The files that are meant to contain a secret."""
         names = ("kubeconfig", "passphrase", "from.dsn", "to.dsn", "signing.key", "server_key")
         return [*(self.site.path / name for name in names), self.box.key, self.box.directory / "host_key"]
+
+    def make_recovery_key(self) -> Path:
+        """Let drkit finish a key whose secret the detector knows, and return its file."""
+        logins = self.box.directory / "authorized_keys"
+        options, _, _ = logins.read_text().partition(" ssh-")
+        logins.write_text(f"{logins.read_text()}\n{options} {self.recovery_login}\n")
+        (self.site.path / "drkit.recovery.next").write_text(self.secrets["the recovery key"])
+
+        self.site.run(*CREATE_KEY)
+        return take_recovery_key(self.site.path, self.key_directory)
 
     def write(self, database: str, target: str, user: str) -> None:
         """Write the configuration and the files that it references."""
@@ -153,7 +163,6 @@ class Owner:
             "  new: {provider: hetzner, token: {env: HCLOUD_TOKEN}}",
             "  refused: {provider: hetzner, token: {env: REFUSED_TOKEN}}",
             "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}",
-            f'escrow: {{recipients: ["{self.recipient}"]}}',
             "",
         ]
         self.site.config.write_text("\n".join(lines))
@@ -251,9 +260,9 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
     detector.run("restore", "--to", "spare", "--only", "database")
     detector.run("prune")
 
-    exported = detector.run("keys", "export", "--output", "b.age", "--printable", "b.html", "--json").json()
-    assert "k3s-token" in {item["name"] for item in exported["items"]}
-    detector.run("keys", "check", "--bundle", "b.age", "--identity", str(owner.identity))
+    key = owner.make_recovery_key()
+    detector.run("keys", "publish", "--json")
+    detector.run("keys", "check", f"--recovery-key={key}")
 
     detector.run("status", "--html", "status.html", expect=24)
     detector.run("status", "--json", expect=24)
@@ -277,7 +286,7 @@ def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, u
     owner.set_passphrase(owner.secrets["a wrong passphrase"])
     detector.run("backup", "databases", expect=12)
     detector.run("verify", "--json", expect=12)
-    detector.run("keys", "export", "--output", "c.age", expect=12)
+    detector.run("keys", "publish", expect=12)
     owner.set_passphrase(owner.secrets["the passphrase"])
 
     owner.receiver.status = 500

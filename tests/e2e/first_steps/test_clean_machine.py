@@ -16,7 +16,9 @@ from tests.support.http_sink import sink
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.clean_machine import CLONE, SUDO, clean_machine, host_address
 from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.recovery_key import PasswordManager
 from tests.support.runbooks import document
+from tests.support.terminal import Answers
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
 
@@ -39,14 +41,15 @@ def test_installation_and_quick_start(machine: AdminMachine) -> None:
     machine.type(f"cd {CLONE}\n{install.text}", [SUDO])
     machine.type(CREATE_SHOP, [SUDO])
 
-    init, move, restore = fill_in(document("docs/quick-start.md"), {"USER:PASSWORD@HOST": LOGIN}).blocks
+    init, status, restore = fill_in(document("docs/quick-start.md"), {"USER:PASSWORD@HOST": LOGIN}).blocks
     with sink(host_address(machine)) as inbox:
-        answers = [
+        answers: Answers = [
             ("Name for these backups", ""),
             ("Store them in", ""),
             ("NOTIFY_URL (not shown", "owner@example.org"),
             ("NOTIFY_URL (not shown", f"json://{inbox.address}/message"),
             ("PING_URL (not shown", f"http://{inbox.address}/ping"),
+            PasswordManager().store_and_paste,
             SUDO,
         ]
         assert "the backup was restored in a test" in machine.type(init.text, answers)
@@ -54,7 +57,7 @@ def test_installation_and_quick_start(machine: AdminMachine) -> None:
 
         # This test has no second machine, so it declares the default directory to be one.
         machine.type("drkit init --offsite")
-        assert "shop: SAFE" in machine.type(move.text)
+        assert "shop: SAFE" in machine.type(status.text)
 
     machine.type(restore.text)
     total = machine.type(f"psql postgresql://{LOGIN}/shop_restored -P pager=off -Atc 'select sum(id) from orders'")

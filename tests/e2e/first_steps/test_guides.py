@@ -218,8 +218,7 @@ def test_other_databases(cluster_owner: Reader, workload: Lab, image: str) -> No
 def test_point_in_time_recovery(cluster_owner: Reader, workload: Lab) -> None:
     page = guide("point-in-time-recovery")
     database = ("-n", "postgres", "clusters.postgresql.cnpg.io/main-db")
-    recipient = cluster_owner.run("ssh-keygen -y -f ~/.ssh/id_ed25519").strip()
-    sections = cluster_section(workload) | {"escrow": {"recipients": [recipient]}}
+    sections = cluster_section(workload)
     cluster_owner.configure(sections)
     cluster_owner.run("drkit backup cluster")
     cluster_owner.configure(sections, page.settings[0])

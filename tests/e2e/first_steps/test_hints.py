@@ -29,8 +29,6 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 CONFIG = ".config/drkit/drkit.yaml"
-BUNDLE = ".config/drkit/shop.escrow.age"
-KEY = ".config/drkit/shop.escrow-key"
 INIT = ("init", "--database", "shop", "--vault", "vault")
 
 
@@ -136,14 +134,12 @@ def test_hints_of_the_status_lead_to_safe(blank: Site) -> None:
     # A test has neither a second machine nor systemd.
     update_config(blank.path / CONFIG, {("schedule", "external"): True})
     blank.run("accept", "risk/onsite/databases")
-    (blank.path / "drive").mkdir()
 
     with sink() as inbox:
         samples = {
             "ntfys://…": f"json://{inbox.address}/",
             "https://…": f"http://{inbox.address}/",
-            "/media/DRIVE/": "drive",
-            "/media/OTHER_DRIVE/": "drive",
+            "drkit keys check": "cat .config/drkit/*.recovery-key | drkit keys check --recovery-key /dev/stdin",
         }
         followed = []
         while (status := blank.run("status", expect=None)).status != 0:
@@ -186,18 +182,17 @@ def first_statement(error: str) -> str:
 @pytest.mark.parametrize("file", ["wrong-key", "wrong-key.pub"])
 def test_wrong_key_is_named_as_typed(shop: Site, tmp_path: Path, file: str) -> None:
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "wrong-key"], check=True)
-    error = provoke(shop, f"restore --escrow {BUNDLE} --identity {tmp_path / file} --to spare --plan")
+    error = provoke(shop, f"restore --recovery-key {tmp_path / file} --to spare --plan")
     assert f"error: {tmp_path / file}" in error
 
 
 @pytest.mark.hours
-def test_restore_from_a_bundle_continues_after_ctrl_c(
+def test_restore_on_a_blank_machine_continues_after_ctrl_c(
     shop: Site, site: Site, absent_database: Callable[..., str]
 ) -> None:
-    shutil.copy(shop.path / BUNDLE, site.path / "my bundle.age")
-    shutil.copy(shop.path / KEY, site.path / "key")
+    shutil.copy(next(shop.path.glob(".config/drkit/*.recovery-key")), site.path / "key")
     target = absent_database(f"{shop.environment['SHOP']}_spare")
-    typed = ["restore", "--to", "spare", "--escrow", "my bundle.age", "--identity", "key", "--no-adopt"]
+    typed = ["restore", "--to", "spare", "--recovery-key", "key", "--no-adopt"]
 
     with site.connect("postgres") as admin, site.connect("postgres") as observer, admin.transaction():
         admin.execute("lock table pg_database in share mode")  # holds up the step that creates the database
@@ -209,7 +204,7 @@ def test_restore_from_a_bundle_continues_after_ctrl_c(
     assert interrupted.status == 130, interrupted
 
     resume = follow_hint(typed, interrupted.err.partition("to go on without")[0])
-    assert set(resume) == {*typed, "--resume"}
+    assert set(resume) == {*typed, "--resume"} - {"--recovery-key", "key"}
     site.run(*resume)
     assert count_orders(site, target) == 100
 

@@ -24,9 +24,10 @@ from tests.support.hetzner.old_cluster import create_old_cluster
 from tests.support.hetzner.resources import find_resource
 from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.hollow.admin import drkit
-from tests.support.hollow.first_setup import INIT, add_claim, cluster, take_escrow_away
+from tests.support.hollow.first_setup import INIT, add_claim, cluster, store_recovery_key
 from tests.support.http_sink import sink
 from tests.support.lab.planes import Plane
+from tests.support.recovery_key import KEY_FILE
 
 __all__ = ["cluster"]
 
@@ -47,11 +48,6 @@ def init_with_answers(answers: list[str]) -> str:
     assert result.exit_code == 0, result.output
     assert not [answer for answer in answers if answer in result.output]
     return result.stdout
-
-
-def open_new_bundle() -> None:
-    take_escrow_away()
-    drkit("keys", "check", "--bundle", "k3s.escrow.age", "--identity", "k3s.escrow-key")
 
 
 @pytest.fixture
@@ -82,14 +78,14 @@ def test_cluster_at_hetzner(
     for variable in ("HCLOUD_TOKEN", "NOTIFY_URL", "PING_URL"):
         assert os.environ[variable] not in output + file.read_text()
         monkeypatch.delenv(variable)
-    assert list(risks()) == ["escrow", "escrow/key"]
-    take_escrow_away()
+    assert list(risks()) == ["recovery-key/stored"]
+    store_recovery_key()
     text = file.read_text()
     again = drkit(*INIT).stdout
     assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in again
     assert "volumes/default/pages" in again
     assert ("backed up as" in again, file.read_text()) == (False, text)
-    plan = drkit("restore", "--escrow", "k3s.escrow.age", "--to", "new-cluster", "--plan").stdout
+    plan = drkit("restore", "--recovery-key", KEY_FILE, "--to", "new-cluster", "--plan").stdout
     assert " balancer: " in plan
     assert " dns: " in plan
 
@@ -102,12 +98,11 @@ def test_cluster_at_hetzner(
         *("owner@example.org", "json://[unclosed", file.with_name("k3s.notify-url").read_text().strip()),
         *("hc-ping.example/1234", file.with_name("k3s.ping-url").read_text().strip()),
     ]
-    assert "never opened" in init_with_answers(answers)
+    init_with_answers(answers)
     assert load_config(file).rehearsal.budget == 0
     token = load_config(file).cluster.token
     assert token
     assert secrets.fetch(token, "cluster.token") == api.read_only_token
-    open_new_bundle()
     drkit("status")
 
 
@@ -118,7 +113,7 @@ def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Pl
     assert "would need manual steps: move the traffic" in drkit("init", "--spare", "192.0.2.7").stdout
     assert "manual step: move the traffic" in drkit("restore", "--to", "new-cluster", "--plan").stdout
     drkit("init", "--no-traffic")
-    take_escrow_away()
+    store_recovery_key()
     drkit("status")
     assert "already exists" in drkit("init", "--name", "other", expect=2).stderr
 
@@ -142,5 +137,5 @@ def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
     (hint,) = (hint for subject, hint in risks().items() if subject.startswith("shrinkage"))
     drkit(*shlex.split(hint, comments=True)[1:], "--confirm", "k3s")
     drkit("init", "--skip-volume", "default/r*", "--skip-volume", "default/db")  # its volume was retained
-    take_escrow_away()
+    store_recovery_key()
     drkit("status")

@@ -6,7 +6,7 @@ import pytest
 
 from drkit_lab.cloudflare_api import serve_cloudflare
 from tests.support.hollow.hetzner_backend import hollow_hetzner
-from tests.support.hollow.owner import init, network, owner, take_escrow
+from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork
 from tests.support.hollow.shapes import SHAPES, SHOP, ShapedCluster, Storage
 from tests.support.site import Site
@@ -33,7 +33,7 @@ def test_shape_is_ready_or_names_its_manual_steps(owner: Site, network: HollowNe
         cluster.build(cloudflare)
 
         init(owner, cluster.server, *cluster.init_options)
-        take_escrow(owner, owner.path)
+        take_key(owner, owner.path)
         status = owner.run("status", expect=None).out
         plan = owner.run("restore", "--to=new-cluster", "--plan", "--json", expect=None).json()["plan"]
 

@@ -110,12 +110,8 @@ def test_failing_pods_drills_patches_the_console_and_a_large_volume(world: World
 
 
 def survive_a_disaster(world: World, old_machine: AdminMachine) -> AdminMachine:
-    """Lose everything but the two drives, and return the machine that has restored the cluster."""
-    key = old_machine.read("/media/OTHER_DRIVE/*")
-
+    """Lose everything but the recovery key, and return the machine that has restored the cluster."""
     machine = restore_on_blank_machine(world, old_machine)
-    machine.write("key", key)
-    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE\nmv key /media/OTHER_DRIVE/k3s.escrow-key")
     world.assert_nothing_is_lost()
 
     return machine
@@ -127,7 +123,7 @@ def install_from_the_readme(world: World) -> AdminMachine:
     install_helm(machine)
     block = next(block.text for block in document("README.md").blocks if "helm install" in block.text)
     before, _, after = block.partition("make push-image")
-    machine.type(f"mkdir /media/DRIVE /media/OTHER_DRIVE\n{before}", world.init_answers(for_chart=True))
+    machine.type(before, world.init_answers(for_chart=True))
     assert "helm install" in machine.type("drkit status", expect=NOT_SAFE)
 
     ports = [*read_config(machine)["kubernetes"]["ports"], urlsplit(world.api.endpoint).port]
@@ -373,7 +369,7 @@ def restore_a_photo_in_a_job(album: PhotoAlbum, machine: AdminMachine) -> None:
 
 
 def continue_after_the_restore(world: World, machine: AdminMachine) -> None:
-    machine.type("mv ~/*escrow* /media\ndrkit schedule once backup/cluster\ndrkit schedule once backup/databases")
+    machine.type("drkit schedule once backup/cluster\ndrkit schedule once backup/databases")
     assert "k3s: SAFE" in machine.type("drkit status")
     assert psql(world, _SLOTS) == "1"
 

@@ -13,8 +13,9 @@ from docker import DockerClient
 
 from drkit.common.clock import parse_timestamp
 from drkit.common.progress import PlainReporter
+from drkit.recovery.check import RecoveryFacts
 from drkit.service.monitor import prometheus
-from drkit.service.status.facts import EscrowFacts, JobFacts
+from drkit.service.status.facts import JobFacts
 from drkit_lab.image_build import ensure_base
 from drkit_lab.k3s import standin_build
 from drkit_lab.k3s.standin_build import GoModule
@@ -121,9 +122,7 @@ def test_check_reaches_the_gateway_without_pushing(site: Site, small_database: s
 
 def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> None:
     job = JobFacts("backup", "backup", failing=False, exit_code=0, succeeded=parse_timestamp("2026-03-01T12:01:00Z"))
-    prometheus.push_metrics(
-        sample_status(jobs=(job,), escrow=EscrowFacts(parse_timestamp("2026-03-01T12:00:00Z"))), gateway
-    )
+    prometheus.push_metrics(sample_status(jobs=(job,), recovery=RecoveryFacts(name="docfast-1a2b3c4d")), gateway)
     panels = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
     queries = {(panel["title"], target["expr"]) for panel in panels for target in panel.get("targets", ())}
     with run_prometheus(tmp_path, gateway) as address:

@@ -11,7 +11,6 @@ import shutil
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-import pyrage
 import pytest
 from docker import DockerClient
 
@@ -20,10 +19,14 @@ from drkit_lab import docker_engine, running
 from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.rehearse import declare_coredns_patch
+from tests.support.guide_reader import fill_in
 from tests.support.hetzner.old_cluster import power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import SPARES, workload_images
+from tests.support.lab.recovery_login import authorize_recovery_login
 from tests.support.lab.runbook_environment import RunbookLab, finish
+from tests.support.recovery_key import take_recovery_key
+from tests.support.runbooks import pages
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
@@ -132,24 +135,24 @@ def test_vault_diagnostics_succeed_on_a_healthy_vault(runbook_lab: RunbookLab) -
     run_runbook(runbook_lab, "vault-does-not-open")
 
 
-def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(runbook_lab: RunbookLab) -> None:
+def test_points_are_recovered_with_the_key_after_losing_the_drkit_machine(runbook_lab: RunbookLab) -> None:
     original = runbook_lab.config.read_text()
-    key = pyrage.x25519.Identity.generate()
-    (runbook_lab.directory / "escrow-key").write_text(f"{key}\n")
-    runbook_lab.config.write_text(f'{original}\nescrow: {{recipients: ["{key.to_public()}"]}}\n')
+    create = "drkit keys rotate recovery-key"
+    assert "refused the login" in finish(runbook_lab.shell(create)).err
+    authorize_recovery_login(runbook_lab.lab["name"], runbook_lab.config)
+    assert finish(runbook_lab.shell(create)).status == 0
 
-    exported = finish(runbook_lab.shell("drkit keys export --output escrow.age"))
-    assert exported.status in {0, 3}, exported
-    assert "NOT INCLUDED: k3s-token" not in exported.out
+    key = take_recovery_key(runbook_lab.config.parent, runbook_lab.directory)
+    pasted = {command: f"{command} --recovery-key {key}" for command in ("keys open", "keys check")}
+    page = fill_in(pages()["drkit-machine-lost"], pasted)
     existing_ids = {point["id"] for point in finish(runbook_lab.shell("drkit points --json")).json()["points"]}
     assert existing_ids
 
     runbook_lab.config.unlink()
     try:
-        _, points = run_runbook(runbook_lab, "drkit-machine-lost")
-        assert "descriptor is intact and signed" in points
+        _, points = (finish(runbook_lab.shell(block.text)).out for block in page.blocks)
+        assert "opens every vault" in points
         assert {point for point in existing_ids if point in points} == existing_ids
-        assert (runbook_lab.user.home / "config/drkit/keys/k3s-token").read_text().strip()
     finally:
         runbook_lab.config.write_text(original)
         shutil.rmtree(runbook_lab.user.home / "config", ignore_errors=True)

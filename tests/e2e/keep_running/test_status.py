@@ -5,29 +5,22 @@ from __future__ import annotations
 import json
 import re
 import signal
-import tarfile
 from collections.abc import Iterator
-from io import BytesIO
 
-import pyrage
 import pytest
 import urllib3
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support import html_checks
 from tests.support.http_sink import Sink, sink
+from tests.support.recovery_key import create_recovery_key
 from tests.support.site import PASSPHRASE, Site
 
 pytestmark = pytest.mark.slow
 
 
-IDENTITY = pyrage.x25519.Identity.generate()
-ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}\nschedule: {{external: true}}'
-NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}], ping: {{backup: {{file: ping}}}}}}\n{ESCROW}"
-
-
-NO_ESCROW = "there is no escrow bundle (a file with all keys): if this machine is lost, the vaults cannot be decrypted"
-
+NOTIFY = "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {file: ping}}}\nschedule: {external: true}"
+NO_KEY = "there is no recovery key: if this machine is lost, the vaults cannot be decrypted"
 
 OWN_CHOICES = ("risk/onsite/databases", "risk/external-schedule")
 ACCEPTED = "(accepted: onsite/databases, external-schedule)"
@@ -38,7 +31,6 @@ def receiver(site: Site) -> Iterator[Sink]:
     """Run a receiver for notifications, and a dead man's switch."""
     with sink() as server, sink() as switch:
         (site.path / "ping").write_text(f"http://{switch.address}/")
-        (site.path / "identity").write_text(str(IDENTITY))
         yield server
 
 
@@ -46,11 +38,6 @@ def _drain_messages(receiver: Sink) -> list[tuple[str, str]]:
     messages = [json.loads(request.body) for request in receiver.sent]
     receiver.sent.clear()
     return [(message["type"], f"{message['title']}\n{message['message']}") for message in messages]
-
-
-def _export_and_move(site: Site, *, expect: int = 0) -> None:
-    site.run("keys", "export", "--output", "b.age", expect=expect)
-    (site.path / "b.age").rename(site.path / "moved.age")
 
 
 def _sample_value(text: str, name: str, **labels: str) -> float:
@@ -63,7 +50,7 @@ def _sample_value(text: str, name: str, **labels: str) -> float:
     return value
 
 
-def test_status_tracks_backup_verification_escrow_and_vault_loss(
+def test_status_tracks_backup_verification_recovery_key_and_vault_loss(
     site: Site, small_database: str, receiver: Sink
 ) -> None:
     site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
@@ -82,7 +69,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     verdict, *lines = site.run("status", expect=24).out.splitlines()
     assert verdict.endswith(f": AT RISK {ACCEPTED}")
     risks = [line.removeprefix("  ! ") for line in lines if line.startswith("  ! ")]
-    assert risks == ["no backup has been verified by a restore", NO_ESCROW]
+    assert risks == ["no backup has been verified by a restore", NO_KEY]
     site.run("notify")
     [(kind, message)] = _drain_messages(receiver)
     assert kind == "failure"
@@ -90,10 +77,8 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert "resolved after" in message
 
     site.run("verify", "--deep")
-    assert site.run("status", expect=24).out.splitlines()[:2] == [verdict, f"  ! {NO_ESCROW}"]
-    _export_and_move(site)
-    assert "never opened" in site.run("status", expect=24).out
-    site.run("keys", "check", "--bundle", "moved.age", "--identity", "identity")
+    assert site.run("status", expect=24).out.splitlines()[:2] == [verdict, f"  ! {NO_KEY}"]
+    create_recovery_key(site)
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(f": SAFE {ACCEPTED}")
     status = site.run("status", "--json").json()
     assert (status["verdict"], status["reasons"]) == ("safe", [])
@@ -116,35 +101,6 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     [(kind, message)] = _drain_messages(receiver)
     assert kind == "failure"
     assert PASSPHRASE not in message + text + page.read_text()
-
-
-@pytest.mark.hours
-def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_database: str, receiver: Sink) -> None:
-    def reasons() -> object:
-        return site.run("status", "--json", expect=24).json()["reasons"]
-
-    url = site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
-    site.write({"shop": small_database}, extra_yaml=NOTIFY)
-    for command in ("backup", "verify --deep", "notify --test", "keys export", "keys check --identity identity"):
-        site.run(*command.split())
-    site.run("accept", *OWN_CHOICES)
-    assert reasons() == ["the escrow bundle is on the same disk as the keys"]
-    del site.environment["NOTIFY_URL"]
-    _export_and_move(site, expect=3)
-    assert reasons() == ["the escrow bundle is missing notify.urls.0"]
-    site.environment["NOTIFY_URL"] = url
-    site.run("keys", "rotate", "signing-key")
-    assert reasons() == ["the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"]
-    (site.path / "moved.age").rename(site.path / "earlier.age")
-    _export_and_move(site)
-    site.run("keys", "check", "--bundle", "earlier.age", "--identity", "identity")
-    assert "never opened" in str(reasons())
-    site.run("keys", "open", "--bundle", "moved.age", "--identity", "identity", "--output", "opened")
-    assert site.run("status", "--json").json()["verdict"] == "safe"
-    with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "moved.age").read_bytes(), [IDENTITY]))) as bundle:
-        file = bundle.extractfile("keys/notify.urls.0")
-        assert file is not None
-        assert file.read().decode() == f"json://{receiver.address}/\n"
 
 
 def test_rejected_test_notification_fails_without_leaking_the_url(

@@ -6,7 +6,6 @@ import os
 import subprocess
 from pathlib import Path
 
-import pyrage
 import pytest
 
 from drkit.config.loader import update_config
@@ -33,8 +32,7 @@ def test_disaster_can_be_practiced(lab_user: LabUser) -> None:
     lab = lab_user.run("up", "--agents", "1", "--workload", "--json", name=name).json()
     site = (lab["load_balancer"]["address"], f"docfast.{lab['dns']['zone']}")
 
-    recipient = str(pyrage.x25519.Identity.generate().to_public())
-    update_config(Path(lab["config"]), {("escrow", "recipients"): [recipient], ("schedule", "external"): True})
+    update_config(Path(lab["config"]), {("schedule", "external"): True})
 
     (restore,) = pages()["every-node-lost"].blocks
     (adopt,) = pages()["after-a-restore"].blocks

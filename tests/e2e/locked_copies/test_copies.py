@@ -32,6 +32,7 @@ from tests.support.copied_site import add_copy
 from tests.support.every_kind import every_kind
 from tests.support.guide_reader import fill_in
 from tests.support.postgres.archived_server import Shop, shop
+from tests.support.recovery_key import create_recovery_key
 from tests.support.runbooks import guide
 from tests.support.s3_servers import S3Bucket, S3Server, garage, seaweedfs
 from tests.support.site import PASSPHRASE, Site, finish
@@ -74,10 +75,10 @@ def test_the_guide_then_a_restore_without_the_vault(
 ) -> None:
     page = fill_in(guide("copies"), {"https://s3.eu-central-003.backblazeb2.com/my-bucket": bucket.url})
     target = absent_database()
-    escrow = "escrow: {recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]}\n"
-    site.write({"shop": small_database}, targets={"shop": target}, extra_yaml=escrow + page.settings[0])
+    site.write({"shop": small_database}, targets={"shop": target}, extra_yaml=page.settings[0])
     site.environment |= {"S3_ACCESS_KEY": bucket.server.access_key, "S3_SECRET_KEY": bucket.server.secret_key}
     site.run("backup")
+    key = create_recovery_key(site)
     assert copy_findings(site) == ["the copy offsite has no backups"]
 
     output = " ".join(site.run_block(page.blocks[0]).out.split())
@@ -100,6 +101,19 @@ def test_the_guide_then_a_restore_without_the_vault(
     restored = site.run("restore", "--to", "spare")
     assert "drkit reads from copy offsite" in restored.err
     assert "from copy offsite;" in restored.out
+    assert purchases(site, target) == 2000
+
+    # The key has the bucket's address, but no access key.
+    shutil.rmtree(site.path / "vault-recovery")
+    blank = Site(site.path / "blank", site.postgres, forked=True)
+    blank.path.mkdir()
+    restore = ("restore", f"--recovery-key={key}", "--to=spare")
+    assert "AWS_ACCESS_KEY_ID" in blank.run(*restore, expect=10).err
+    blank.environment = {
+        "AWS_ACCESS_KEY_ID": bucket.server.access_key,
+        "AWS_SECRET_ACCESS_KEY": bucket.server.secret_key,
+    }
+    blank.run(*restore)
     assert purchases(site, target) == 2000
 
 
@@ -186,7 +200,7 @@ def test_a_database_is_recovered_to_a_time_from_the_copy_alone(shop: Shop, bucke
     add_copy(site, bucket, wal=True)
     site.run("backup")
     assert "of WAL)" in checks(site)["size of copy offsite"][1]
-    assert "no escrow bundle" in site.run("copy", expect=16).err
+    assert "no recovery key" in site.run("copy", expect=16).err
     assert (base := bucket.versions(".base-"))
     good = shop.write("good")
     shop.write("bad")
@@ -214,7 +228,7 @@ def copied(site: Site, small_database: str, absent_database: Callable[..., str],
     site.write({"shop": small_database}, targets={"shop": target})
     add_copy(site, bucket)
     point = site.run("backup", "--json").json()["id"]
-    site.run("keys", "export")
+    create_recovery_key(site)
     site.run("copy")
     return point, target
 
@@ -440,10 +454,7 @@ def test_init_makes_the_first_copy(site: Site, small_database: str, bucket: S3Bu
     with (directory / "drkit.yaml").open("a") as file:
         file.write(f"\ncopies: {json.dumps({'offsite': bucket.settings(directory)})}\n")
     assert "copied to offsite" in site.run("init").out
-    (item,) = bucket.versions("/escrow/")
-    assert (
-        bucket.call("get_object", Key=item["Key"])["Body"].read() == next(directory.glob("*.escrow.age")).read_bytes()
-    )
+    assert len(bucket.versions("/recovery/")) == 1
 
 
 @pytest.mark.hours
@@ -467,7 +478,7 @@ def test_a_gap_in_the_vaults_wal_names_the_copy_before_any_loss(shop: Shop, buck
     for note in "abc":
         shop.write(note, switch=True)
         back_up_stream(archive, shop.stream)
-    site.run("keys", "export")
+    create_recovery_key(site)
     site.run("copy")
     shop.crash()
     site.borg("delete", f"{site.path}/vault-wal::{archive.read().records[-2].name}")

@@ -13,8 +13,11 @@ import pytest
 from drkit.common import state
 from drkit.common.errors import ClusterBusy
 from drkit.config.in_pod import COMPONENT_VARIABLE
-from drkit.escrow.export_bundle import keep_bundle
+from drkit.recovery.key import record_file, require_record
+from drkit.recovery.publish import Effort, publish
+from drkit.recovery.sealed import unseal
 from drkit.service.schedule.job_records import lock_name
+from drkit.vault.site import open_site
 from tests.support.chart import REQUIRED, Installation
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
@@ -38,8 +41,12 @@ def test_the_pod_copies_with_its_own_secrets_and_no_api(
     machine = Installation(
         site.path, monkeypatch, {**REQUIRED, **sections, "copies": {"far": bucket.settings(site.path)}}
     )
-    keep_bundle(machine.config, "the bundle")
     pod = machine.mount("copy", machine.collect())
+    machine.use_local_vaults(pod)
+    record = require_record(machine.file)
+    published = publish(open_site(machine.file), record, Effort.TAKE_OVER)
+    record_file(machine.file).unlink()
+
     without_cluster = {"cluster": {"name": "shop"}, "vaults": {"databases": REQUIRED["vaults"]["databases"]}}
     site.config.write_text(json.dumps(without_cluster | sections))
     site.run("backup", with_local_vaults(site.config))
@@ -52,5 +59,6 @@ def test_the_pod_copies_with_its_own_secrets_and_no_api(
     with state.exclusive_lock(lock_name("shop"), "the Deployment", 0, ClusterBusy, lambda _: None):
         site.run("kubernetes", "job", "copy", with_local_vaults(pod))
     assert bucket.versions("database-shop")
-    (bundle,) = bucket.versions("/escrow/")
-    assert bucket.call("get_object", Key=bundle["Key"])["Body"].read() == b"the bundle"
+    (item,) = bucket.versions("/recovery/")
+    text = bucket.call("get_object", Key=item["Key"])["Body"].read().decode()
+    assert unseal(text.strip(), record, "the bucket").files == published.files

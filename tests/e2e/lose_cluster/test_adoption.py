@@ -12,7 +12,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import pyrage
 import pytest
 from typer.testing import CliRunner
 
@@ -21,8 +20,6 @@ from drkit.cluster.host_keys import trusted_host_keys
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.common import process
 from drkit.config.loader import edit_config, load_config, update_config
-from drkit.escrow.bundle import read_identity
-from drkit.escrow.open_bundle import decrypt_bundle
 from drkit.restore.fencing import MovedTraffic
 from drkit.restore.report import build_report
 from drkit.setup.adoption.switch_config import revert_config, switch_config
@@ -37,6 +34,7 @@ from tests.support.builders import NOON
 from tests.support.hollow.admin import NEW, Machine, drkit
 from tests.support.http_sink import sink
 from tests.support.lab.planes import Plane, plane
+from tests.support.recovery_key import CREATE_KEY, take_recovery_key
 from tests.support.restore.step_runner import RESTORE_ID
 from tests.support.waiting import until
 
@@ -58,7 +56,6 @@ vaults:
 databases: [{{name: shop, dsn: {{file: dsn}}}}]
 schedule: {{external: true}}
 drills: {{watchdog: 127.0.0.2, address: 192.0.2.1}}
-escrow: {{recipients: [{recipient}]}}
 targets:
   production: {{provider: ssh, servers: [{{name: k3s-w1, address: 127.0.0.2}}]}}
   new: {{provider: hetzner, token: {{file: passphrase}}, ssh: {{user: {user}, key: {key}, port: {port}}}}}
@@ -81,17 +78,13 @@ def machine(
     small_database: str,
 ) -> Machine:
     (api, host) = new_cluster
-    identity = pyrage.x25519.Identity.generate()
     other_key = host.key.with_suffix(".pub").read_text().strip()
     files = {
-        "drkit.yaml": CONFIG.format(
-            key=host.key, port=host.port, user=getpass.getuser(), recipient=identity.to_public()
-        ),
+        "drkit.yaml": CONFIG.format(key=host.key, port=host.port, user=getpass.getuser()),
         "kubeconfig": api.running.kubeconfig.read_text().replace("127.0.0.1", "127.0.0.2"),
         "known_hosts": f"[127.0.0.1]:{host.port} {other_key}\nbastion {other_key}\n",
         "passphrase": "correct horse battery staple",
         "dsn": postgres.address(small_database),
-        "escrow-key": str(identity),
     }
     for name, text in files.items():
         (tmp_path / name).write_text(text)
@@ -100,6 +93,12 @@ def machine(
     machine = Machine(tmp_path / "drkit.yaml", " ".join(host.known_hosts.read_text().split()[1:3]), monkeypatch)
     machine.use_home(tmp_path)
     return machine
+
+
+def create_key() -> str:
+    """Make a recovery key, and return the option that names it."""
+    drkit(*CREATE_KEY)
+    return f"--recovery-key={take_recovery_key(Path(), Path())}"
 
 
 def test_configuration_is_switched_once_and_can_be_reverted(machine: Machine) -> None:
@@ -193,32 +192,29 @@ def test_blank_machine_protects_the_new_cluster(
     machine.use_directory_node()
     shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
     drkit("backup")
-    drkit("keys", "export", "--output", "escrow.age")
-    bundle = Path("escrow.age").absolute()
-    identity = Path("escrow-key").absolute()
+    key = create_key()
     Path("passphrase").unlink()
 
     with TemporaryDirectory(dir="/var/tmp") as home, TemporaryDirectory(dir="/dev/shm") as memory:
         machine.use_home(Path(home))
         machine.finish_restore()
-        options = ["--escrow", str(bundle)]
+        options = [key]
         if in_memory:
-            drkit("keys", "open", "--bundle", str(bundle), "--identity", str(identity), "--output", memory)
+            drkit("keys", "open", key, "--output", memory)
             options = ["--config", f"{memory}/drkit.yaml"]
-            drkit("keys", "check", *options)
             assert "in memory" in drkit("schedule", "install", "--print", *options).stderr
 
         report = json.loads(drkit("restore", "--to", "new", "--json", *options).stdout)
         shutil.rmtree(memory)
 
-        move, hand_back = (task["message"] for task in report["todo"])
-        assert move.startswith("test" if in_memory else "move")
-        assert NEW in decrypt_bundle(Path(move.split()[4].rstrip(",")), read_identity(identity)).config
+        (hand_back,) = (task["message"] for task in report["todo"])
+        drkit("keys", "open", key, "--output=opened")
+        assert NEW in Path("opened/drkit.yaml").read_text()
         assert f"Terraform again, hand it {NEW} (id 42)" in hand_back
         page = Path(report["report"]).read_text()
         assert page.index("Terraform") < page.index("measured RTO")
 
-        drkit("keys", "check")
+        drkit("keys", "check", key)
         status = json.loads(drkit("status", "--json", expect=24).stdout)  # the vaults are on this machine
         assert all(source["read_at"] and not source["removed"] for source in status["sources"])
 
@@ -230,7 +226,7 @@ def test_blank_machine_protects_the_new_cluster(
 
 
 @pytest.mark.hours
-def test_old_bundle_restores_the_newest_backup_of_the_new_cluster(
+def test_same_key_restores_the_newest_backup_of_the_new_cluster(
     machine: Machine,
     new_cluster: tuple[Plane, BorgServer],
     postgres: LabPostgres,
@@ -248,23 +244,22 @@ def test_old_bundle_restores_the_newest_backup_of_the_new_cluster(
     )
 
     old = json.loads(drkit("backup", "--json").stdout)["id"]
-    drkit("keys", "export", "--output", "escrow.age")
-    escrow = ("--escrow", str(Path("escrow.age").absolute()))
+    key = create_key()
 
     with TemporaryDirectory(dir="/var/tmp") as home, pytest.MonkeyPatch.context() as patch:
         second = Machine(machine.file, machine.host_key, patch)
         second.use_home(Path(home))
         second.finish_restore()
-        drkit("restore", "--to", "new", *escrow)
+        drkit("restore", "--to", "new", key)
         with postgres.dsn(small_database).connect() as connection:
             connection.execute("create table since as select 'the first disaster'")
         newest = json.loads(drkit("backup", "--json").stdout)["id"]
 
     with TemporaryDirectory(dir="/var/tmp") as home:
         machine.use_home(Path(home))
-        plan = drkit("restore", "--to", "hosts", "--plan", *escrow).stdout
+        plan = drkit("restore", "--to", "hosts", "--plan", key).stdout
         assert (newest in plan, old in plan, f"server-files/{NEW}" in plan) == (True, False, True)
-        drkit("restore", "--to", "spare", *escrow)
+        drkit("restore", "--to", "spare", key)
 
     with postgres.dsn(spare).connect() as connection:
         assert connection.execute("table since").fetchall() == [("the first disaster",)]
@@ -343,6 +338,7 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         }
         update_config(machine.file, changes)
         drkit("backup")
+        create_key()
         drkit("accept", "risk/onsite/cluster", "risk/onsite/databases")
         log = stack.enter_context(Path("log").open("w"))
         scheduler = stack.enter_context(subprocess.Popen([*process.DRKIT_ARGV, "schedule", "run"], stderr=log))
@@ -354,13 +350,9 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         new = start_database(stack, lab_directory, "restored")
         machine.patch.setenv("SPARE_DSN", new.address("postgres"))
         machine.finish_restore()
-        assert (
-            "point your applications at the restored database/shop" in drkit("adopt", "--identity", "escrow-key").stdout
-        )
+        assert "point your applications at the restored database/shop" in drkit("adopt").stdout
         with new.dsn("postgres").connect() as connection:
             until(lambda: connection.execute("select from pg_replication_slots where active").rowcount, 120)
         machine.patch.setenv("SPARE_DSN", postgres.address("for_the_next_disaster"))
-        drkit("adopt", "--identity", "escrow-key")
-        for bundle in Path().glob("*.escrow.age"):
-            bundle.rename(bundle.stem)
+        drkit("adopt")
         assert "shop: BACKED UP" in drkit("status").stdout  # this journal proves no rebuild

@@ -245,7 +245,7 @@ def test_public_cluster_comes_back_and_is_audited_and_drilled(public: PublicClus
     restored = _restore(public, "etcd")
     assert restored.shell("k3s", "kubectl", "delete", "node", SCALED_UP).status == 0
 
-    public.drkit("adopt", status=3)  # there is neither escrow nor schedule
+    public.drkit("adopt", status=3)  # there is no schedule
     findings = {finding["code"]: finding for finding in public.drkit("audit", "--fail-on", "never")["findings"]}
     assert "no-firewall" not in findings
     assert findings["database-open-to-all-pods"]["subject"] == "Deployment shop/orders"

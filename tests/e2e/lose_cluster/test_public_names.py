@@ -23,7 +23,7 @@ from drkit_lab import packages
 from drkit_lab.cloudflare_api import CloudflareStandIn, serve_cloudflare
 from drkit_lab.k3s.standin import paths
 from tests.support.hollow.node_agent import PROCESS_ANNOTATION
-from tests.support.hollow.owner import init, network, owner, resolve_names, take_escrow
+from tests.support.hollow.owner import init, network, owner, resolve_names, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.kube.gate_objects import workload
 from tests.support.runbooks import guide
@@ -139,7 +139,7 @@ def deploy_sites(world: World) -> None:
 def set_up_drkit(world: World) -> None:
     owner = world.owner
     init(owner, world.old, f"--spare={world.spare.address}")
-    take_escrow(owner, owner.path)
+    take_key(owner, owner.path)
     del owner.environment["CLOUDFLARE_API_TOKEN"]
 
     assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in owner.run("status").out

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.hollow.host_programs import APT, admit_only_sudo_user, install
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
-from tests.support.hollow.owner import init, network, owner, take_escrow
+from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.k3s import hosts
 from tests.support.runbooks import guide
@@ -86,7 +86,7 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
         admit_only_sudo_user(server, "admin")
 
     init(owner, old, "--ssh-user=admin", f"--spare={spare.address}", "--dns-command=true")
-    take_escrow(owner, owner.path)
+    take_key(owner, owner.path)
     status = owner.run_block(guide("applications").blocks[0]).out
     assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in status
     assert re.search(r"shop \(shop.example.org\) +claim data +files", status)

@@ -23,6 +23,7 @@ from tests.support.hetzner.old_cluster import add_api_balancer, client, delete_r
 from tests.support.hollow.cloud_controller import CONTROLLER, PAGES, cloud_controller
 from tests.support.hollow.hetzner_backend import HollowBackend, hollow_hetzner
 from tests.support.hollow.host_programs import APT, install
+from tests.support.hollow.owner import take_key
 from tests.support.hollow.servers import HollowServer, hollow_network
 from tests.support.http_sink import sink
 from tests.support.k3s import hosts
@@ -169,18 +170,11 @@ def protect(project: Project, api_address: str) -> None:
         *("init", "--no-input", "--name=k3s", "--kubeconfig=kubeconfig", "--external-schedule"),
         *(f"--vault={owner.vault}", "--offsite"),
     )
+    take_key(owner, owner.path)
     assert_verdict(owner, "BACKED UP, REBUILD NOT REHEARSED")
 
 
 def assert_verdict(owner: Site, verdict: str) -> None:
-    """Do what drkit asks for with a new escrow bundle: check it, and take it away with its key."""
-    for key in owner.path.glob(".config/drkit/*.escrow-key"):
-        key.rename(owner.path / "identity")
-
-    (bundle,) = owner.path.glob(".config/drkit/*.escrow.age")
-    owner.run("keys", "check", f"--bundle={bundle}", "--identity=identity")
-    bundle.unlink()
-
     assert f"k3s: {verdict}" in owner.run("status").out
 
 

@@ -19,7 +19,7 @@ from tests.support.hetzner.old_cluster import client
 from tests.support.hollow.hetzner_backend import HollowBackend, hollow_hetzner
 from tests.support.hollow.host_programs import APT, MICROOS_IMAGE, SERVED_EXPORTS, install
 from tests.support.hollow.node_agent import CSI_VOLUMES, STORAGE
-from tests.support.hollow.owner import init, network, owner, public_key_of, take_escrow
+from tests.support.hollow.owner import init, network, owner, public_key_of, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.k3s import hosts
 from tests.support.k3s.installations import CONFIG, ETCD, INSTALLATIONS, Host
@@ -36,7 +36,7 @@ ORDERS = "grüß Gott\n"
 
 
 @pytest.mark.parametrize("customized", [False, True], ids=["defaults", "port-disk-and-cloud-config"])
-def test_kube_hetzner_comes_back_from_the_escrow_bundle(
+def test_kube_hetzner_comes_back_with_the_recovery_key(
     owner: Site, network: HollowNetwork, tmp_path_factory: pytest.TempPathFactory, *, customized: bool
 ) -> None:
     port = 2220 if customized else 22
@@ -57,7 +57,7 @@ def test_kube_hetzner_comes_back_from_the_escrow_bundle(
             owner.run("init", "--no-input")
 
         blank = replace(owner, path=tmp_path_factory.mktemp("blank"), environment=endpoints)
-        bundle = take_escrow(owner, blank.path)
+        recovery_key = take_key(owner, blank.path)
         assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in owner.run("status").out
 
         for old in client(api).servers.get_all():
@@ -66,7 +66,7 @@ def test_kube_hetzner_comes_back_from_the_escrow_bundle(
         (owner.path / ".ssh/id_ed25519").unlink()
         (owner.path / "setup").unlink(missing_ok=True)
 
-        result = blank.run("restore", "--to=new-cluster", f"--escrow={bundle}", "--confirm=k3s", "--json")
+        result = blank.run("restore", "--to=new-cluster", f"--recovery-key={recovery_key}", "--confirm=k3s", "--json")
         assert result.json()["verified"] is True
         assert hosts.USER_DATA_SECRET not in result.out + result.err
 

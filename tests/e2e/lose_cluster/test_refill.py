@@ -6,10 +6,10 @@ The test applies what the installer and Argo CD would. ``test_refill_databases.p
 from __future__ import annotations
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
-import pyrage
 import pytest
 
 from drkit.cluster.kube.api import Object
@@ -32,11 +32,12 @@ from tests.support.kube.refill_objects import (
     sealing_key,
     secret,
 )
+from tests.support.recovery_key import CREATE_KEY, KEY_FILE, take_recovery_key
 from tests.support.site import PASSPHRASE, Site
 
 pytestmark = pytest.mark.slow
 
-REFILL = ("restore", "--escrow=escrow.age", "--kubeconfig=kubeconfig", "--confirm=k3s")
+REFILL = ("restore", f"--recovery-key={KEY_FILE}", "--kubeconfig=kubeconfig", "--confirm=k3s")
 DATA = {"persistentVolumeClaim": {"claimName": "data"}}
 PHOTOS = {"hostPath": {"path": "/mnt/photos"}}
 
@@ -126,20 +127,19 @@ def apply(server: HollowServer, objects: list[Object], manager: str) -> None:
 
 
 def protect(owner: Site, blank: Site) -> None:
-    """Take a backup, and give the blank machine a bundle and its key."""
-    identity = pyrage.x25519.Identity.generate()
-    (blank.path / "escrow.key").write_text(f"{identity}\n")
+    """Take a backup, and give the blank machine the recovery key."""
     (owner.path / "passphrase").write_text(PASSPHRASE)
 
-    ssh = {"user": "root", "key": ".ssh/id_ed25519", "known_hosts": ".ssh/known_hosts"}
+    shutil.copy(owner.path / ".ssh/id_ed25519", owner.path / "node-key")
+    ssh = {"user": "root", "key": "node-key", "known_hosts": ".ssh/known_hosts"}
     config = {
         "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},
         "vaults": {"cluster": {"url": str(owner.vault), "passphrase": {"file": "passphrase"}}},
-        "escrow": {"recipients": [str(identity.to_public())]},
     }
     owner.config.write_text(json.dumps(config))
     owner.run("backup")
-    owner.run("keys", "export", f"--output={blank.path}/escrow.age")
+    owner.run(*CREATE_KEY)
+    take_recovery_key(owner.path, blank.path)
 
 
 def assert_impostors_are_refused(old: HollowServer, new: HollowServer, key: Path, kubeconfig: Path) -> None:

@@ -19,6 +19,7 @@ from drkit_lab.workload.artifacts import SITES, SampleSite
 from tests.support.copied_site import add_copy
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import CLUSTER, DATABASE, SPARES, LostCluster, back_up_and_destroy, wait_for_command
+from tests.support.recovery_key import create_recovery_key
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
 from tests.support.waiting import until
@@ -181,7 +182,7 @@ def only_a_locked_copy(site: Site, store: S3Server) -> Iterator[None]:
     """Copy the backups to a bucket, delete all that its locks allow, and take the vaults away for the block."""
     bucket = store.create_bucket()
     add_copy(site, bucket)
-    site.run("keys", "export", expect=None)
+    create_recovery_key(site)
     site.run("copy")
     bucket.destroy()
 

@@ -41,7 +41,6 @@ def test_whole_life(world: World) -> None:
 @pytest.mark.hours
 def test_adopted_cluster_is_lost_again(world: World) -> None:
     machine = set_up_until_safe(world)
-    key = machine.read("/media/OTHER_DRIVE/*")
     machine = lose_everything(world, machine)
 
     world.write("between the disasters")
@@ -49,9 +48,8 @@ def test_adopted_cluster_is_lost_again(world: World) -> None:
     world.lose_servers()
     machine.type(documented("runbooks/fresh-identity.md", "drkit restore --to"))
     world.assert_nothing_is_lost()
-    machine.write("escrow-key", key)  # this restore had no key to open its new bundle
-    machine.type("drkit keys check --identity escrow-key")
-    assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
+    machine.type("drkit keys check", [world.password_manager.paste])
+    assert "k3s: SAFE" in machine.type("drkit status")
 
 
 def set_up_until_safe(world: World) -> AdminMachine:
@@ -70,7 +68,7 @@ def lose_everything(world: World, old_machine: AdminMachine, options: str = "") 
 
     machine.type("systemctl is-active drkit")
     world.assert_nothing_is_lost()
-    assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
+    assert "k3s: SAFE" in machine.type("drkit status")
 
     return machine
 

@@ -17,7 +17,6 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import BackupFailed, SourceFailed, Stalled, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.config.loader import load_config
-from drkit.escrow.collect_keys import collect_key_material
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
@@ -93,8 +92,6 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     assert checks["continuous archiving of shop"]
 
     site.run("prune")
-    keys = collect_key_material(shop.archive.config, site.config.read_text())
-    assert "vaults.wal.borg-key" in {item.name for item in keys.items}
 
     for name in ("state", "cache"):
         shutil.rmtree(site.path / name)

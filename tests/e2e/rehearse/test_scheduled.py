@@ -34,7 +34,7 @@ from tests.support.chart import Render, render
 from tests.support.hetzner.old_cluster import client, project_state
 from tests.support.hollow.hetzner_backend import hollow_hetzner
 from tests.support.hollow.host_programs import APT, install
-from tests.support.hollow.owner import init, network, owner, take_escrow
+from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.hollow.shapes import SHAPES, Dns, ShapedCluster
 from tests.support.rehearsal_records import LEDGER_OF_AN_OLD_JOB
@@ -85,7 +85,7 @@ def test_job_is_killed_cleans_up_and_makes_the_cluster_safe(owner: Site, product
     consent = owner.run("init", "--no-input", "--rehearsal-budget=1").out
     assert "costs 0.02 EUR for each started hour" in consent
     assert consent.endswith("next: drkit rehearse\n")
-    take_escrow(owner, owner.path)
+    take_key(owner, owner.path)
 
     service = as_service(owner)
     before = project_state(production.api)

@@ -26,7 +26,7 @@ from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit_lab.postgres import LabPostgres
 from tests.support import ROOT
 from tests.support.hollow.admin import drkit
-from tests.support.hollow.first_setup import INIT, add_claim, cluster, take_escrow_away
+from tests.support.hollow.first_setup import INIT, add_claim, cluster, store_recovery_key
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import (
     PASSWORD,
@@ -339,7 +339,7 @@ def test_init_undo_and_a_killed_undo(
     read = partial(sql, "select body from shop.note")
     deploy(cluster, image)
     set_up(pod, monkeypatch, image)
-    take_escrow_away()
+    store_recovery_key()
     drkit("status")
     assert "in a pod of default/db" in drkit("restore", "--to", "new-cluster", "--plan").stdout
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pyrage
 import pytest
 
 from drkit.config.loader import load_config, update_config
@@ -18,6 +17,8 @@ from tests.support.http_sink import sink
 from tests.support.lab.cluster_queries import cluster_status, list_objects, psql
 from tests.support.lab.drill_runner import EXCEEDED, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
+from tests.support.lab.recovery_login import authorize_recovery_login
+from tests.support.recovery_key import CREATE_KEY, take_recovery_key
 from tests.support.site import DRKIT
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
@@ -51,15 +52,13 @@ class Owner:
 
     def protect(self, receiver: str) -> None:
         """Do everything else that the status asks for."""
-        identity = pyrage.x25519.Identity.generate()
         file = self.config.with_name
-        secrets = {"identity": str(identity), "notify": f"json://{receiver}/", "ping": f"http://{receiver}/ping"}
+        secrets = {"notify": f"json://{receiver}/", "ping": f"http://{receiver}/ping"}
         for name, text in secrets.items():
             file(name).touch(0o600)
             file(name).write_text(text)
 
         settings = {
-            "escrow": {"recipients": [str(identity.to_public())]},
             "schedule": {"external": True},
             "notify": {"urls": [{"file": "notify"}], "ping": {"backup": {"file": "ping"}}},
         }
@@ -69,9 +68,10 @@ class Owner:
         self.run("backup")
         self.run("accept", "risk/external-schedule", "risk/deletable")
         self.run("verify", "--deep")
-        self.run("keys", "export", "--output", "bundle.age")
-        file("bundle.age").rename(file("moved.age"))
-        self.run("keys", "check", "--bundle", "moved.age", "--identity", "identity")
+        self.run(*CREATE_KEY, expect=10)
+        authorize_recovery_login(self.lab["name"], self.config)
+        self.run(*CREATE_KEY)
+        take_recovery_key(self.config.parent, self.config.parent)
 
 
 @pytest.fixture(scope="module")

@@ -12,13 +12,13 @@ from drkit.common.config_location import find_config
 from tests.support.hollow.admin import Machine
 from tests.support.http_sink import sink
 from tests.support.lab.planes import Plane, plane
+from tests.support.recovery_key import take_recovery_key
 
 INIT = ("init", "--vault", "backups", "--offsite", "--external-schedule", "--ssh-key", "key")
 
 
-def take_escrow_away() -> None:
-    for file in find_config(None).parent.glob("*.escrow*"):
-        file.rename(file.name)
+def store_recovery_key() -> Path:
+    return take_recovery_key(find_config(None).parent, Path())
 
 
 def add_claim(cluster: Plane, name: str, path: Path, **spec: str) -> None:

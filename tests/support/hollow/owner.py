@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 
 from tests.support.hollow.servers import HollowNetwork, HollowServer, hollow_network
 from tests.support.http_sink import sink
+from tests.support.recovery_key import take_recovery_key
 from tests.support.site import Site
 
 
@@ -34,12 +34,9 @@ def init(owner: Site, server: HollowServer, *options: str, expect: int | None = 
     owner.run("init", *basics, f"--vault={owner.vault}", "--offsite", *options, expect=expect)
 
 
-def take_escrow(owner: Site, directory: Path) -> Path:
-    """Move the bundle and its key away from the configuration, and return the bundle."""
-    for file in owner.path.glob(".config/drkit/*.escrow*"):
-        shutil.move(file, directory / file.name)
-
-    return next(directory.glob("*.age"))
+def take_key(owner: Site, directory: Path) -> Path:
+    """Move the recovery key away from the configuration, and return its file."""
+    return take_recovery_key(owner.path / ".config/drkit", directory)
 
 
 def resolve_names(owner: Site, addresses: Mapping[str, str]) -> None:

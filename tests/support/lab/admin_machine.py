@@ -32,7 +32,7 @@ ARG BASE
 FROM ${{BASE}}
 RUN echo 'APT::Get::Assume-Yes true; APT::Install-Recommends false;' >/etc/apt/apt.conf.d/unattended \\
     && apt-get update && apt-get install sudo dbus \\
-    && useradd --create-home --shell /bin/bash {user} && chown {user} /media \\
+    && useradd --create-home --shell /bin/bash {user} \\
     && echo '{user} ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/{user}
 USER {user}
 RUN {packages}

@@ -38,8 +38,7 @@ RUN echo 'APT::Get::Assume-Yes true; APT::Install-Recommends false;' >/etc/apt/a
     && systemctl mask apt-daily.timer apt-daily-upgrade.timer getty.target console-getty.service \\
     && rm -f /usr/sbin/policy-rc.d \\
     && useradd --create-home --shell /bin/bash --groups sudo {USER} \\
-    && echo {USER}:{_PASSWORD} | chpasswd \\
-    && install --directory --owner {USER} /media/DRIVE /media/OTHER_DRIVE
+    && echo {USER}:{_PASSWORD} | chpasswd
 ENV PIP_CERT=/etc/certificates.pem
 CMD ["sh", "/usr/local/sbin/lab-init"]
 """

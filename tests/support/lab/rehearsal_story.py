@@ -23,7 +23,6 @@ def run_init(world: World) -> AdminMachine:
     machine = world.boot_machine()
     world.hand_out_credentials(machine)
 
-    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE")
     machine.type(first_commands().partition(_REHEARSE)[0], world.init_answers())
     world.move_to_a_quiet_hour(machine)
     return machine

@@ -32,6 +32,7 @@ from tests.support.http_sink import Sink, sink
 from tests.support.lab.admin_machine import AdminMachine, boot_admin_machine
 from tests.support.lab.lab_commands import LabUser
 from tests.support.lab.lost_cluster import request_document, workload_images
+from tests.support.recovery_key import PasswordManager
 from tests.support.runbooks import document
 from tests.support.terminal import Answers
 from tests.support.waiting import until
@@ -69,16 +70,12 @@ spec:
 
 def restore_on_blank_machine(world: World, old: AdminMachine, options: str = "") -> AdminMachine:
     """Lose the servers and the owner's machine, and return the machine that has restored the cluster."""
-    bundle = old.read("/media/DRIVE/*")
-    key = old.read("/media/OTHER_DRIVE/*")
-
     old.lose()
     world.lose_servers()
 
     machine = world.boot_machine()
-    machine.write("escrow.age", bundle)
-    command = documented("runbooks/every-node-lost.md", "drkit restore --escrow")
-    machine.type(f"{command} {options}", [("private key", key.decode().strip())])
+    command = documented("runbooks/every-node-lost.md", "drkit restore --to")
+    machine.type(f"{command} {options}", [world.password_manager.paste])
     return machine
 
 
@@ -107,6 +104,7 @@ class World:
     inbox: Sink
     admin_image: str
     stored: dict[str, str] = field(default_factory=dict)
+    password_manager: PasswordManager = field(default_factory=PasswordManager)
     time_zone: ZoneInfo = field(default_factory=_quiet_time_zone)
 
     def move_to_a_quiet_hour(self, machine: AdminMachine) -> None:
@@ -144,6 +142,7 @@ class World:
             ("restricted keys", "y"),
             ("STORAGE_BOX_TOKEN (not shown", add_storage_box_project(self.api, BACKUP_ACCOUNT.user).token),
             ("Rehearse monthly", "y"),
+            self.password_manager.store_and_paste,
         ]
 
     def lose_servers(self) -> None:

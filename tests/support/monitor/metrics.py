@@ -7,9 +7,11 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from drkit.common.clock import parse_timestamp
+from drkit.common.findings import Finding
 from drkit.interfaces.continuous_archive import ContinuousStatus
+from drkit.recovery.check import RecoveryFacts
 from drkit.service.status.assess import assess_status
-from drkit.service.status.facts import DrillFacts, EscrowFacts, JobFacts, RestoreFacts
+from drkit.service.status.facts import DrillFacts, JobFacts, RestoreFacts
 from drkit.service.status.model import ClusterStatus
 from tests.support.builders import NOON, failed, point, source
 from tests.support.drill.example import passed
@@ -51,7 +53,7 @@ def sample_status(**overrides: Any) -> ClusterStatus:
         "restores": restores,
         "full_restores": restores,
         "drills": (DrillFacts.of(passed()),),
-        "escrow": EscrowFacts(None),
+        "recovery": RecoveryFacts(findings=(Finding(subject="recovery-key", message="no key", hint="drkit init"),)),
         "continuous": (ContinuousStatus(source="database/billing", lag_seconds=31),),
     }
     return assess_status(make_facts(*points, **{**fields, **overrides}))

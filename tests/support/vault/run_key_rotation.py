@@ -13,7 +13,7 @@ from pathlib import Path
 
 from drkit.common.progress import PlainReporter
 from drkit.config.loader import load_config
-from drkit.escrow import key_rotation
+from drkit.setup import key_rotation
 from tests.support import ROOT
 from tests.support.site import Site
 
@@ -34,18 +34,19 @@ class KillingReporter(PlainReporter):
         super().note(text)
 
 
-def kill_rotation_at(site: Site, secret: str, step: int) -> None:
-    """Rotate ``passphrase`` or ``signing-key``, and kill the process before the zero-based ``step``."""
+def kill_rotation_at(site: Site, secret: str, step: int) -> bool:
+    """Rotate ``passphrase`` or ``signing-key``, and kill it before the zero-based ``step``. False if it ends first."""
     command = [sys.executable, "-m", "tests.support.vault.run_key_rotation", secret, str(step)]
     root = str(ROOT)
     env = {**site.env(), "PYTHONPATH": root}
     result = subprocess.run(command, cwd=site.path, env=env, capture_output=True, text=True, timeout=120, check=False)
-    assert result.returncode == -signal.SIGKILL, result
+    assert result.returncode in {0, -signal.SIGKILL}, result
+    return result.returncode != 0
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "passphrase":
         config = load_config(CONFIG)
-        key_rotation.replace_passphrase(config, str(next(iter(config.vaults))), KillingReporter(int(sys.argv[2])))
+        key_rotation.replace_passphrase(CONFIG, str(next(iter(config.vaults))), KillingReporter(int(sys.argv[2])))
     else:
         key_rotation.replace_signing_key(CONFIG, KillingReporter(int(sys.argv[2])))

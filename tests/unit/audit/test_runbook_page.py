@@ -178,7 +178,7 @@ def test_command_works_without_configuration_or_vault(tmp_path: Path) -> None:
     assert result.exit_code == 0
     assert "> The configuration could not be loaded" in result.stdout
     assert f"drkit restore --config {absent} --to new-cluster\n" in result.stdout
-    assert "drkit restore --escrow" in result.stdout
+    assert "--recovery-key" in result.stdout
     self_contained(sheet.read_text(encoding="utf-8"))
 
     Path(absent).write_text(CONFIG, encoding="utf-8")

@@ -75,7 +75,7 @@ def test_error_is_wrapped_on_a_terminal_but_not_in_a_pipe() -> None:
     [
         *(f"drkit {name} --config my.yaml" for name in vars(typer.main.get_command(app))["commands"]),
         """kubectl patch deployment a -p '{"spec": {"replicas": 1, "paused": false}}'""",
-        "ssh-keygen -q -t ed25519 -N '' -f escrow-key",
+        "ssh-keygen -q -t ed25519 -N '' -f backup-key",
         "run: create database shop owner app",
         "in other words: ALTER SUBSCRIPTION orders ENABLE",
         "in other words: select pg_terminate_backend(PID)",

@@ -39,7 +39,6 @@ databases:
 patches: []
 health: [{url: "https://docfast.dev/health"}]
 drills: {allow: [], watchdog: null}
-escrow: {recipients: []}
 notify: {}
 targets:
   new-cluster: {provider: hetzner, token: {env: HCLOUD_TOKEN}, location: nbg1, server_type: cax11,

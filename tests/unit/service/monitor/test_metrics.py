@@ -57,7 +57,7 @@ def test_status_is_exported_as_metrics() -> None:
         metric_key("drkit_job_last_exit_code", job_name="backup/databases", kind="backup"): 3.0,
         metric_key("drkit_status", verdict="at risk"): 1.0,
         metric_key("drkit_status", verdict="safe"): 0.0,
-        metric_key("drkit_escrow_timestamp_seconds"): 0.0,
+        metric_key("drkit_recovery_key_ok"): 0.0,
         metric_key("drkit_wal_lag_seconds", source="database/billing"): 31.0,
     }
     assert {key: metrics.get(key) for key in expected} == expected

@@ -6,11 +6,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.clock import parse_timestamp
-from drkit.common.findings import Severity
+from drkit.common.findings import Finding, Severity
 from drkit.common.values import to_document
+from drkit.recovery.check import RecoveryFacts
 from drkit.service.status import report
 from drkit.service.status.assess import assess_status
-from drkit.service.status.facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.service.status.facts import JobFacts, RestoreFacts, VaultFacts
 from drkit.service.status.model import (
     AT_RISK,
     SAFE,
@@ -42,7 +43,10 @@ def test_cluster_without_a_usable_backup_would_be_lost() -> None:
         assert all(finding.hint for finding in result.findings)
 
 
-def test_job_and_escrow_problems_are_risks_and_unfinished_restores_notes() -> None:
+NO_KEY = RecoveryFacts(findings=(Finding(subject="recovery-key", message="no key", hint="drkit init"),))
+
+
+def test_job_and_recovery_problems_are_risks_and_unfinished_restores_notes() -> None:
     jobs = (
         JobFacts("backup/databases", "backup", failing=True, summary="exit 10"),
         JobFacts("prune", "prune", failing=False, due=parse_timestamp("2026-03-01T11:00:00Z")),
@@ -52,28 +56,23 @@ def test_job_and_escrow_problems_are_risks_and_unfinished_restores_notes() -> No
         "spare", "r1", parse_timestamp("2026-03-01T00:00:00Z"), "etcd", 12.0, None, finished=False
     )
 
-    result = assess_status(make_facts(GOOD_POINT, jobs=jobs, escrow=EscrowFacts(None), restores=(interrupted,)))
-    assert finding_keys(result, AT_RISK) == ["job/backup/databases", "job/prune/missed", "escrow"]
+    result = assess_status(make_facts(GOOD_POINT, jobs=jobs, recovery=NO_KEY, restores=(interrupted,)))
+    assert finding_keys(result, AT_RISK) == ["job/backup/databases", "job/prune/missed", "recovery-key"]
     assert finding_keys(result, Severity.NOTE) == ["restore/spare"]
-
-    old = assess_status(
-        make_facts(GOOD_POINT, escrow=EscrowFacts(parse_timestamp("2026-01-01T00:00:00Z"), ("signing.key",)))
-    )
-    assert finding_keys(old, AT_RISK) == ["escrow"]
 
 
 @given(
     reachable=st.booleans(),
     ages=st.lists(st.integers(0, 400), max_size=4),
     verified=st.booleans(),
-    escrow=st.sampled_from([None, EscrowFacts(None), EscrowFacts(parse_timestamp("2026-02-01T00:00:00Z"))]),
+    recovery=st.sampled_from([None, NO_KEY, RecoveryFacts(name="docfast-1a2b3c4d")]),
 )
 def test_verdict_is_the_worst_finding_and_has_a_reason(
-    reachable: bool, ages: list[int], verified: bool, escrow: EscrowFacts | None
+    reachable: bool, ages: list[int], verified: bool, recovery: RecoveryFacts | None
 ) -> None:
     points = [point(NOON - age * HOUR, verified="restored" if verified else None) for age in sorted(ages)]
     vaults = (VaultFacts("databases", reachable=reachable, error="" if reachable else "down"),)
-    result = assess_status(make_facts(*points, vaults=vaults, escrow=escrow))
+    result = assess_status(make_facts(*points, vaults=vaults, recovery=recovery))
     severities = [VERDICT_BY_SEVERITY[finding.severity] for finding in result.findings if finding.is_failure]
     assert result.verdict == max(severities, key=VERDICTS.index, default=SAFE)
     assert bool(result.reasons) == (result.verdict != SAFE)

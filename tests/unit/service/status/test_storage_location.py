@@ -8,11 +8,9 @@ from typing import Any
 import pytest
 
 from drkit.common import state
-from drkit.common.clock import parse_timestamp
 from drkit.config.model import Config
 from drkit.service.schedule.job_records import lock_name, read_scheduler_facts
 from drkit.service.status.assess import assess_status
-from drkit.service.status.facts import EscrowFacts
 from drkit.service.status.model import (
     AT_RISK,
 )
@@ -54,17 +52,3 @@ def test_next_backup_must_be_scheduled() -> None:
     with state.exclusive_lock(lock_name("cluster"), "drkit schedule run", 0, RuntimeError, lambda _: None):
         assert risks(scheduler=read_scheduler_facts(configure({}))) == []
         assert risks(scheduler=read_scheduler_facts(configure({"schedule": None}))) == ["scheduler/databases"]
-
-
-@pytest.mark.parametrize(
-    "flaw",
-    [
-        {"missing": ("k3s-token",)},
-        {"local_file": "/root/b.age"},
-        {"error": "bad key"},
-        {"has_old_config": True},
-        {"was_opened": False},
-    ],
-)
-def test_flawed_escrow_is_a_risk(flaw: dict[str, Any]) -> None:
-    assert risks(escrow=EscrowFacts(parse_timestamp("2026-03-01T00:00:00Z"), **flaw)) == ["escrow"]

@@ -6,8 +6,10 @@ same new secret when it is run again.
 A passphrase is replaced only after the new one has opened every vault, so one of the two files always works. The old
 public signing key is added to ``trusted_keys`` before the new one is installed, so all signatures stay valid.
 
-A passphrase only encrypts Borg's key. That key stays the same, and no data is encrypted again. After either rotation,
-the user has to export a new escrow bundle.
+A passphrase only encrypts Borg's key. That key stays the same, and no data is encrypted again.
+
+The new secret is published for the recovery key before anything depends on it. So a new machine can restore at every
+moment, also after a kill.
 """
 
 from __future__ import annotations
@@ -18,30 +20,30 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from secrets import token_urlsafe
 
-from drkit.backup.linked_repositories import written_repositories
 from drkit.common import state
-from drkit.common.errors import ConfigurationError, NoRepository, UsageError, VerificationFailed, WrongKey
+from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, UsageError, VerificationFailed, WrongKey
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.config import loader, secrets
 from drkit.config.loader import with_trusted_key
 from drkit.config.model import Config
+from drkit.config.secrets import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.config.sections import Secret
+from drkit.recovery.key import read_record
+from drkit.setup.recovery_key import publish_everywhere
 from drkit.vault import local_state
 from drkit.vault.borg import BorgVault, repository_from_config
+from drkit.vault.local_state import written_repositories
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.descriptor import linked_repositories
+from drkit.vault.site import open_site
 
-NEXT_SUFFIX = ".next"
-"""Added to the name of a secret's file, for the new secret while a rotation is under way."""
-PREVIOUS_SUFFIX = ".before"
-"""Added to the name of a passphrase's file, for the earlier passphrases, one on each line."""
 _PASSPHRASE_BYTES = 32
 
 _log = logging.getLogger(__name__)
 
 
-def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[str]:
+def replace_passphrase(config_file: Path, name: str, reporter: Reporter) -> list[str]:
     """Change the passphrase of all vaults that share the named vault's passphrase file.
 
     Returns:
@@ -53,6 +55,7 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
         WrongKey: neither passphrase opens a vault; nothing was changed.
         VaultLocked: another process is using a vault.
     """
+    config = loader.load_config(config_file)
     file = _passphrase_file(config, name)
     pending = file.with_name(file.name + NEXT_SUFFIX)
     setting = f"vaults.{name}.passphrase"
@@ -68,6 +71,8 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
         else:
             reporter.note(f"writing the new passphrase into {pending}")
             new = _generate_passphrase(file, pending, setting)
+
+        _publish(config_file, reporter)
 
         for vault_name, is_changed in is_changed_by_vault.items():
             if is_changed:
@@ -88,7 +93,22 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
         pending.replace(file)
         state.sync_directory(file.parent)
 
+    _publish_result(config_file, reporter)
     return list(is_changed_by_vault)
+
+
+def _publish(config_file: Path, reporter: Reporter) -> None:
+    if read_record(config_file):
+        reporter.note("publishing the keys for the recovery key")
+        publish_everywhere(open_site(config_file), reporter)
+
+
+def _publish_result(config_file: Path, reporter: Reporter) -> None:
+    """Drop the former secret. A failure must not keep the new one from the chart's Secrets."""
+    try:
+        _publish(config_file, reporter)
+    except DrkitError as error:
+        reporter.warn(f"the recovery key works, but still gets the former secret too: {error.message}")
 
 
 def _passphrase_file(config: Config, name: str) -> Path:
@@ -257,6 +277,7 @@ def replace_signing_key(config_file: Path, reporter: Reporter) -> RotatedKeys:
         public_file = signing.public_key_path(config.signing_key.file)
         reporter.note(f"writing the new public key into {public_file}")
         state.write_durably(public_file, f"{new_public}\n", like=public_file if public_file.exists() else key_file)
+        _publish(config_file, reporter)
 
         reporter.note(f"replacing {key_file} with {pending}")
         pending.replace(key_file)
@@ -266,6 +287,7 @@ def replace_signing_key(config_file: Path, reporter: Reporter) -> RotatedKeys:
             f"signing_key: {error.filename} cannot be written: {error.strerror}", "fix that and run the command again"
         ) from error
 
+    _publish_result(config_file, reporter)
     return RotatedKeys(old=old_public, new=new_public)
 
 

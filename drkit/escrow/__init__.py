@@ -1,1 +1,0 @@
-"""Escrow and rotation of the keys and passphrases that protect the backups."""

@@ -1,0 +1,324 @@
+"""The key of the first day opens everything on a blank machine, and the status says so only if that is true."""
+
+from __future__ import annotations
+
+import getpass
+import itertools
+import os
+import re
+import shutil
+import stat
+import subprocess
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from drkit.common.progress import PlainReporter
+from drkit.config.loader import load_config, update_config
+from drkit.recovery.key import SECRET_PREFIX
+from drkit.recovery.publish import keep_published
+from drkit.vault.site import open_site
+from drkit_lab.packages import ensure_conda_programs
+from drkit_lab.storage_box_server import run_storage_box
+from tests.support.recovery_key import CREATE_KEY, PasswordManager, create_recovery_key, take_recovery_key
+from tests.support.runbooks import Block, document
+from tests.support.site import BORG, DRKIT, PASSPHRASE, Site
+from tests.support.terminal import converse
+from tests.support.vault.run_key_rotation import kill_rotation_at
+from tests.support.volume_site import SOURCE, volume_site
+
+pytestmark = pytest.mark.slow
+
+NewMachine = Callable[[], Site]
+
+
+@pytest.fixture
+def new_machine(site: Site, tmp_path_factory: pytest.TempPathFactory) -> NewMachine:
+    return lambda: Site(tmp_path_factory.mktemp("blank"), site.postgres, forked=True)
+
+
+@pytest.fixture
+def key(site: Site, small_database: str) -> Path:
+    """Back up a database, and return the file of its recovery key."""
+    site.write({"shop": small_database})
+    site.run("backup")
+    return create_recovery_key(site)
+
+
+def opened(blank: Site, key: Path, *options: str) -> Site:
+    blank.run("keys", "open", f"--recovery-key={key}", "--output=.config/drkit", *options)
+    return blank
+
+
+def refusal(blank: Site, key: Path, status: int) -> str:
+    error = blank.run("keys", "open", f"--recovery-key={key}", "--output=opened", expect=status).err
+    assert not (blank.path / "opened").exists()
+    return " ".join(error.split())
+
+
+def key_risks(site: Site) -> str:
+    findings = site.run("status", "--json", expect=None).json()["recovery"]["findings"]
+    return "; ".join(finding["message"] for finding in findings if finding["severity"] == "error")
+
+
+def stored_file(site: Site) -> Path:
+    (file,) = site.path.glob("vault-recovery/*/config")
+    return file
+
+
+def test_key_of_the_first_day_restores_after_edits_and_rotations(
+    site: Site, small_database: str, absent_database: Callable[..., str], new_machine: NewMachine, tmp_path: Path
+) -> None:
+    site.environment |= {"DATABASE_URL": site.postgres.address(small_database)}
+    with run_storage_box(tmp_path) as box:
+        url = f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}/./k3s"
+        site.run("init", "--database=shop", f"--vault={url}", "--config=drkit.yaml", "--config-only")
+        shutil.copy(site.path / "vault-keys.pub", box.authorized_keys)
+        shutil.copy(box.known_hosts, site.path / "known_hosts")
+        key = create_recovery_key(site)
+
+        site.run("keys", "rotate", "passphrase", "databases")
+        site.environment["SPARE"] = site.postgres.address(absent_database())
+        update_config(site.config, {("targets", "spare", "databases"): [{"name": "shop", "dsn": {"env": "SPARE"}}]})
+        site.run("backup")
+
+        restore = ("restore", f"--recovery-key={key}", "--to=spare", "--json")
+        assert new_machine().run(*restore).json()["verified"]
+
+        logins = box.authorized_keys.read_text()
+        box.authorized_keys.write_text(re.sub(".*drkit-recovery.*", "", logins))
+        assert "refused the login" in key_risks(site)
+
+
+def test_rolled_back_or_forged_configuration_is_refused(site: Site, key: Path, new_machine: NewMachine) -> None:
+    old = stored_file(site).read_text()
+    update_config(site.config, {("vaults", "databases", "keep", "daily"): 14})
+    site.run("backup")
+
+    stored_file(site).write_text(old)
+    assert "was rolled back" in refusal(new_machine(), key, 13)
+    shutil.rmtree(site.path / "state")
+    assert "was rolled back" in key_risks(site)
+
+    lines = old.splitlines()
+    lines[-6] = lines[-6].swapcase()
+    stored_file(site).write_text("\n".join(lines))
+    assert "damaged or forged" in refusal(new_machine(), key, 13)
+
+    site.run("keys", "publish")
+    blank = opened(new_machine(), key)
+    assert load_config(blank.path / ".config/drkit/drkit.yaml").vaults["databases"].keep.daily == 14
+
+
+def test_overwritten_key_of_a_volume_is_repaired(site: Site, new_machine: NewMachine) -> None:
+    with volume_site(site.path) as volume:
+        site.environment |= {name: str(site.path / name) for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME")}
+        key = create_recovery_key(site)
+        (volume.root / "file").write_text("content")
+        volume.back_up()
+        keep_published(volume.site, PlainReporter())
+
+        config = Path(volume.repository.repository.url, "config")
+        config.write_text(re.sub(r"(?s)\nkey = .*", "\nkey = cnVpbmVk\n", config.read_text()))
+
+    blank = opened(new_machine(), key)
+    assert blank.run("keys", "repair", "--json").json()["repaired"] == [str(config.parent)]
+    blank.run("extract", f"--only={SOURCE}", "--path=file", "--output=out")
+    assert [file.read_text() for file in blank.path.glob("out/**/file")] == ["content"]
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize("secret", ["passphrase", "signing-key"])
+def test_blank_machine_restores_wherever_a_rotation_is_killed(site: Site, new_machine: NewMachine, secret: str) -> None:
+    with volume_site(site.path) as volume:
+        site.environment |= {name: str(site.path / name) for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME")}
+        volume.back_up()
+        key = create_recovery_key(site)
+
+        for step in itertools.count():
+            if not kill_rotation_at(site, secret, step):
+                break
+
+            # This point is made without a publication, as the chart's backup of the databases does.
+            volume.site = open_site(site.config)
+            (volume.root / "file").write_text(str(step))
+            volume.back_up()
+            assert key_risks(site) == ""
+
+            blank = opened(new_machine(), key)
+            blank.run("extract", f"--only={SOURCE}", "--path=file", "--output=out")
+            assert [file.read_text() for file in blank.path.glob("out/**/file")] == [str(step)]
+            site.run("keys", "rotate", secret, *(["cluster"] if secret == "passphrase" else []))
+
+    assert step >= 6
+
+
+@pytest.mark.hours
+def test_backup_publishes_only_what_has_changed_or_was_lost(site: Site, key: Path, new_machine: NewMachine) -> None:
+    before = stored_file(site).read_text()
+    stored_file(site).write_text("a backup would fail to read this")
+    assert "not published" not in site.run("backup").err
+    stored_file(site).write_text(before)
+
+    update_config(site.config, {("vaults", "databases", "keep", "daily"): 14})
+    assert key_risks(site) == ""
+    update_config(site.config, {("targets", "spare", "databases"): [{"name": "shop", "dsn": {"file": "from-0.dsn"}}]})
+    assert "the current targets" in key_risks(site)
+    site.run("backup")
+    assert key_risks(site) == ""
+
+    shutil.rmtree(site.path / "vault-recovery")
+    assert "no configuration" in key_risks(site)
+    site.run("backup")
+
+    directory = opened(new_machine(), key).path / ".config/drkit"
+    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+    assert {stat.S_IMODE(path.stat().st_mode) for path in directory.rglob("*") if path.is_file()} == {0o600}
+
+
+@pytest.mark.hours
+def test_wrong_or_unset_secret_does_not_replace_the_published_one(
+    site: Site, key: Path, new_machine: NewMachine
+) -> None:
+    update_config(site.config, {("notify", "urls"): [{"env": "NOTIFY_URL"}]})
+    site.run("keys", "publish", expect=3)
+    assert "notify.urls.0" in key_risks(site)
+    replace(site, environment={"NOTIFY_URL": "json://localhost/"}).run("backup")
+
+    update_config(site.config, {("notify", "urls"): [{"command": "echo json://other/"}, {"env": "NOTIFY_URL"}]})
+    site.run("backup")
+    assert key_risks(site) == ""
+
+    (site.path / "passphrase").write_text("wrong\n")
+    site.run("backup", expect=12)
+    site.run("keys", "publish", expect=12)
+
+    blank = opened(new_machine(), key)
+    assert len(blank.points()) == 3
+    assert (blank.path / ".config/drkit/keys/notify.urls.1").read_text() == "json://localhost/\n"
+
+
+@pytest.mark.hours
+def test_accepted_risks_outlive_the_state_directory(site: Site, key: Path, new_machine: NewMachine) -> None:
+    accepted = "(accepted: onsite/databases)"
+    site.run("accept", "risk/onsite/databases")
+    shutil.rmtree(site.path / "state")
+    assert accepted in site.run("status", expect=24).out
+    assert accepted in opened(new_machine(), key).run("status", expect=24).out
+
+    site.run("accept", "--revoke", "risk/onsite/databases")
+    assert accepted not in opened(new_machine(), key).run("status", expect=24).out
+
+
+@pytest.mark.hours
+def test_second_machine_publishes_only_after_it_has_taken_over(site: Site, key: Path, new_machine: NewMachine) -> None:
+    def published_timeout() -> float:
+        return load_config(opened(new_machine(), key).path / ".config/drkit/drkit.yaml").stall_timeout
+
+    second = opened(new_machine(), key)
+    update_config(second.path / ".config/drkit/drkit.yaml", {("stall_timeout",): 500})
+    second.run("backup")
+    assert published_timeout() == 900
+
+    second.run("keys", "publish")
+    update_config(site.config, {("stall_timeout",): 600})
+    site.run("backup")
+    assert published_timeout() == 500
+
+
+@pytest.mark.hours
+def test_new_key_is_pasted_back_and_retires_the_lost_one(site: Site, key: Path, new_machine: NewMachine) -> None:
+    rotate = [DRKIT, *CREATE_KEY, f"--config={site.config}"]
+    manager = PasswordManager()
+
+    end_of_input = "\x04"
+    assert converse(rotate, [("Paste it", end_of_input)], site.env())[0] != 0
+    assert key_risks(site) == ""
+    site.run("keys", "check", f"--recovery-key={key}")
+
+    mistakes = [("Paste it", "a typo"), ("Paste it", key.read_text().strip())]
+    assert converse(rotate, [*mistakes, manager.store_and_paste], site.env())[0] == 0
+    assert key_risks(site) == ""
+    assert len(list(site.path.glob("vault-recovery/*"))) == 2
+
+    name, secret, *_ = manager.key.split()
+    assert not [file for file in site.path.rglob("*") if file.is_file() and secret.encode() in file.read_bytes()]
+    assert f"replaced by {name}" in refusal(new_machine(), key, 12)
+
+    blank = new_machine()
+    _, screen = converse([DRKIT, "restore", "--to=here", "--plan"], [manager.paste], blank.env())
+    assert "database/shop" in screen
+    assert secret not in screen + blank.run("restore", "--to=here", f"--recovery-key={manager.key}", expect=2).err
+    assert not (blank.path / ".config").exists()
+
+
+@pytest.mark.hours
+def test_moved_vault_is_opened_by_its_address_and_needs_a_new_key(
+    site: Site, key: Path, new_machine: NewMachine
+) -> None:
+    for suffix in ("", "-recovery"):
+        (site.path / f"vault{suffix}").rename(site.path / f"moved{suffix}")
+    update_config(site.config, {("vaults", "databases", "url"): "moved"})
+    site.run("backup")
+
+    assert "leads to no vault" in key_risks(site)
+    assert "drkit-machine-lost" in refusal(new_machine(), key, 10)
+    assert len(opened(new_machine(), key, f"--address={site.path}/moved").points()) == 2
+
+    site.run("init")
+    assert opened(new_machine(), take_recovery_key(site.path, site.path)).points()
+
+
+@pytest.mark.hours
+def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_database: str, tmp_path: Path) -> None:
+    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
+    with run_storage_box(tmp_path) as box:
+        shutil.copy(box.known_hosts, site.path / "known_hosts")
+        options = f"--database=shop --vault=ssh://{getpass.getuser()}@127.0.0.1:{box.port}/./k3s --config=drkit.yaml"
+        init = Block(f"ssh-agent sh -ec 'ssh-add {box.full_key}; drkit init {options} --upload-keys --force'", status=0)
+
+        assert SECRET_PREFIX not in str(site.run_block(init))
+        (file,) = site.path.glob("*.recovery-key")
+        stored = shutil.copy(file, site.path / "stored")
+
+        box.authorized_keys.write_text(re.sub(".*drkit-recovery.*", "", box.authorized_keys.read_text()))
+        site.run_block(init)
+        site.run("keys", "check", f"--recovery-key={file}")
+        assert "store the recovery key" in key_risks(site)
+
+        site.run("keys", "check", f"--recovery-key={stored}")
+        assert key_risks(site) == ""
+        assert not file.exists()
+
+
+@pytest.mark.hours
+def test_key_file_of_borg_and_commands_reach_the_blank_machine(
+    site: Site, small_database: str, absent_database: Callable[..., str], new_machine: NewMachine
+) -> None:
+    programs = "verify: {bin_dirs: [/opt/programs]}"
+    targets = {"shop": absent_database()}
+    site.write({"shop": small_database}, targets=targets, vault=", key_file: borg.key", extra_yaml=programs)
+    env = {**site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_KEY_FILE": os.fspath(site.path / "borg.key")}
+    subprocess.run([BORG, "init", "--encryption=keyfile-blake2", site.vault], env=env, check=True, capture_output=True)
+    site.run("backup")
+    restore = ("restore", f"--recovery-key={create_recovery_key(site)}", "--to=spare")
+    (site.path / "borg.key").unlink()
+
+    blank = new_machine()
+    assert "/opt/programs" in blank.run(*restore, expect=2).err
+    assert blank.run(*restore, "--confirm=shop", "--json").json()["verified"]
+    blank.run(*restore, expect=14)
+    assert len(list(blank.path.rglob("drkit.yaml"))) == 1
+
+
+@pytest.mark.hours
+@pytest.mark.usefixtures("key")
+def test_passphrase_is_read_without_drkit(site: Site) -> None:
+    age = Path(ensure_conda_programs("age-1.3.1", ["age ==1.3.1"], ["age"])["age"])
+    site.environment["PATH"] = f"{age.parent}:{os.environ['PATH']}"
+    shutil.copy(stored_file(site), site.path)
+
+    by_hand = next(block for block in document("docs/design/formats.md").blocks if "sealed.json" in block.text)
+    assert site.run_block(by_hand).out == f"{PASSPHRASE}\n"

@@ -1,0 +1,48 @@
+"""What a user does with the recovery key."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from drkit.recovery.key import SECRET_PREFIX
+from tests.support.site import Site
+
+CREATE_KEY = ("keys", "rotate", "recovery-key")
+KEY_FILE = "recovery-key"
+
+
+def take_recovery_key(config_directory: Path, to_directory: Path) -> Path:
+    """Move the key that drkit has left beside its configuration, and return the new file, named ``KEY_FILE``."""
+    (file,) = config_directory.glob("*.recovery-key")
+    return Path(shutil.move(file, to_directory / KEY_FILE)).absolute()
+
+
+def create_recovery_key(site: Site) -> Path:
+    """Make a key for a ``drkit.yaml`` that was written by hand, and return its file."""
+    site.run(*CREATE_KEY)
+    return take_recovery_key(site.path, site.path)
+
+
+@dataclass
+class PasswordManager:
+    """Keeps the key that a terminal has shown."""
+
+    key: str = ""
+
+    @property
+    def store_and_paste(self) -> tuple[str, Callable[[str], str]]:
+        """The question of ``drkit init``, with its answer."""
+        return "Paste it", self._copy_from
+
+    @property
+    def paste(self) -> tuple[str, str]:
+        """The question of a new machine, with its answer."""
+        return "Paste your recovery key", self.key
+
+    def _copy_from(self, screen: str) -> str:
+        self.key = re.findall(rf"\S+-[0-9a-f]{{8}} {SECRET_PREFIX}[^\r\n]+", screen)[-1]
+        return self.key
