@@ -41,6 +41,7 @@ DIRECTORY: Final = "runbooks"
 _INDEX: Final = "README.md"
 _LINK: Final = re.compile(r"\[(?P<label>[^\]]+)\]\((?P<target>[^)#\s]*)(?:#[^)]*)?\)")
 """A Markdown link: ``[label](target)`` or ``[label](target#anchor)``."""
+_RUNBOOK_COMMAND: Final = re.compile(r"`drkit runbook (?P<situation>[a-z][\w/-]*)`")
 _EXIT_ANNOTATION: Final = re.compile(r"^(?P<fence>```\w+) exit=\d+$", re.MULTILINE)
 """The start of a code block with its expected exit code, which is only for the tests that run the block."""
 
@@ -192,6 +193,10 @@ def read_runbook(situation: str, config_file: Path | None) -> FilledPage:
 
 def render_printable_page(page: FilledPage, today: date, frame: PageFrame | None = None) -> str:
     """Return a runbook as an HTML page that is dated ``today``. Only the console passes a ``frame``."""
+    if frame is not None:
+        linked = _RUNBOOK_COMMAND.sub(r"[\g<0>](/runbooks/page?situation=\g<situation>)", page.text)
+        page = page.replace(text=linked)
+
     return render_page("runbook.html", frame, page=page, today=today)
 
 

@@ -274,6 +274,16 @@ def print_line(line: str) -> None:
     print_lines([line])
 
 
+def print_verdict(line: str, color: str | None) -> None:
+    """Print a line in one of the terminal's own eight colors, unless stdout is a pipe or $NO_COLOR is set."""
+    has_colors = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    if not has_colors:
+        print_line(line)
+        return
+
+    print(typer.style(wrap_text(printable_lines(mask(line)), output_width()), fg=color, bold=True))
+
+
 def print_notice(text: str) -> None:
     """Print to stderr with secrets masked. Only a terminal gets wrapped lines, whatever $COLUMNS says."""
     safe_text = printable_lines(mask(text))

@@ -10,10 +10,11 @@ from dataclasses import dataclass
 import typer
 
 from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
+from drkit.cli.status_output import print_status
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import printable, printable_message
-from drkit.service.status.report import render_applications, render_status_text
+from drkit.service.status.report import render_applications
 from drkit.setup.discover import (
     DiscoveredCluster,
 )
@@ -81,7 +82,9 @@ def show_result(result: InitResult, *, as_json: bool) -> None:
     if result.status is None:
         print_lines(render_applications(result.applications))
     else:
-        print_lines(["", *render_status_text(result.status, brief=True)])
+        print_lines(render_applications(result.status.applications))
+        print()
+        print_status(result.status, brief=True)
 
     if result.next_step:
         print_line(f"next: {result.next_step}")

@@ -14,7 +14,6 @@ from drkit.cli.common import (
     handle_errors,
     is_verbose,
     print_line,
-    print_lines,
     reporter,
     show_json,
     write_report,
@@ -52,6 +51,7 @@ def status(
 
     With --verbose, also shows every source, vault, drill, restore and job. With the chart, a kubeconfig is enough.
     """
+    from drkit.cli.status_output import print_status
     from drkit.service.in_cluster.remote_history import read_remote_status
     from drkit.service.status import report
     from drkit.service.status.run import read_status
@@ -74,7 +74,7 @@ def status(
     if as_json:
         show_json(result)
     else:
-        print_lines(report.render_status_text(result, brief=not is_verbose()))
+        print_status(result, brief=not is_verbose())
 
     if result.is_alarm:
         raise typer.Exit(NOT_SAFE)

@@ -23,6 +23,19 @@ if TYPE_CHECKING:
 
 STALE_AFTER = timedelta(minutes=10)
 
+_DAY_NAMES = {-1: "yesterday", 0: "today", 1: "tomorrow"}
+
+
+class Banner(NamedTuple):
+    """What a user has to see before anything else: an outage with its command, or work with its progress."""
+
+    text: str
+    link_text: str
+    address: str
+    command: str = ""
+    done_steps: int = 0
+    steps: int = 0
+
 
 class PageFrame(NamedTuple):
     """What the console adds to a page.
@@ -46,6 +59,7 @@ class PageFrame(NamedTuple):
     activity: str
     problems: tuple[Finding, ...]
     is_updating: bool
+    banners: tuple[Banner, ...] = ()
 
     @property
     def fresh_seconds(self) -> int | None:
@@ -97,11 +111,12 @@ def _environment() -> Environment:
         "markdown": _markdown,
         "timestamp": format_timestamp,
         "in_zone": _in_zone,
+        "day_and_time": _day_and_time,
         "age": text_format.format_age,
         "duration": text_format.format_duration,
         "size": text_format.format_size,
     }
-    environment.globals["link"] = _link
+    environment.globals["link"] = link
     return environment
 
 
@@ -112,7 +127,7 @@ def _printable(value: object) -> str:
     return text_format.printable_lines(str(value))
 
 
-def _link(path: str, /, **arguments: object) -> str:
+def link(path: str, /, **arguments: object) -> str:
     """Return an address of the console, without the arguments that are empty."""
     non_empty = {name: value for name, value in arguments.items() if value}
     query = urlencode(non_empty, safe="/:", errors="replace")
@@ -133,6 +148,16 @@ def _in_zone(moment: datetime, frame: PageFrame | None) -> tuple[str, str]:
     if utc.date() == local.date():
         return local_text, f"{utc:%H:%M} UTC"
     return local_text, f"{utc:%m-%d %H:%M} UTC"
+
+
+def _day_and_time(moment: datetime, frame: PageFrame | None) -> str:
+    """Return a time such as ``yesterday 14:29`` in the viewer's zone. A file is read later, so it gets the date."""
+    if frame is None:
+        return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+
+    local = moment.astimezone(frame.zone)
+    days_ahead = (local.date() - frame.now.astimezone(frame.zone).date()).days
+    return f"{_DAY_NAMES.get(days_ahead, local.date())} {local:%H:%M}"
 
 
 def _markdown(text: str) -> Markup:

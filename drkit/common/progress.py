@@ -45,6 +45,7 @@ SAVED_LOGS = 10
 """The number of failed commands whose logs are kept."""
 
 _LINE_EVERY_SECONDS = 10.0
+_BAR_WIDTH = 12
 _MAX_MESSAGE_LENGTH = 4000
 
 _log = logging.getLogger(__name__)
@@ -191,8 +192,12 @@ class NullTask:
 class Reporter(Protocol):
     """A receiver of progress, notes and warnings."""
 
-    def task(self, name: str) -> AbstractContextManager[Task]:
-        """Report a task for the duration of a ``with`` block."""
+    def task(self, name: str, *, step: str = "") -> AbstractContextManager[Task]:
+        """Report a task for the duration of a ``with`` block.
+
+        Args:
+            step: for one of many steps, what the user sees while it runs. Only ``--verbose`` reports its end.
+        """
         ...
 
     def note(self, text: str) -> None:
@@ -229,8 +234,8 @@ class JsonReporter:
         return
 
     @contextmanager
-    def task(self, name: str) -> Iterator[Task]:
-        _log.info("%s: started", name)
+    def task(self, name: str, *, step: str = "") -> Iterator[Task]:
+        _log.info("%s: started", step or name)
         task = _JsonTask(self._log, name)
 
         try:
@@ -290,9 +295,9 @@ class PlainReporter:
         return
 
     @contextmanager
-    def task(self, name: str) -> Iterator[Task]:
-        task = _PlainTask(self, name)
-        with _report_outcome(self, name, task):
+    def task(self, name: str, *, step: str = "") -> Iterator[Task]:
+        task = _PlainTask(self, step or name)
+        with _report_outcome(self, name, task, step):
             yield task
 
     def note(self, text: str) -> None:
@@ -325,10 +330,11 @@ class TerminalReporter:
     def __enter__(self) -> Self:
         from rich.console import Console  # noqa: PLC0415 - slow to import
         from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
+        from rich.table import Column  # noqa: PLC0415 - slow to import
 
         self._progress = Progress(
-            TextColumn("{task.description}"),
-            BarColumn(),
+            TextColumn("{task.description}", table_column=Column(overflow="fold")),
+            BarColumn(bar_width=_BAR_WIDTH),
             TextColumn("{task.fields[transferred]}"),
             TimeElapsedColumn(),
             # rich's colors assume a dark background. Only the terminal's own text color is readable on every one.
@@ -357,7 +363,7 @@ class TerminalReporter:
             progress.start()
 
     @contextmanager
-    def task(self, name: str) -> Iterator[Task]:
+    def task(self, name: str, *, step: str = "") -> Iterator[Task]:
         progress = self._progress
         if progress is None:
             yield NullTask()
@@ -365,9 +371,9 @@ class TerminalReporter:
 
         from rich.markup import escape  # noqa: PLC0415 - slow to import
 
-        bar = progress.add_task(escape(mask(name)), total=None, transferred="")
+        bar = progress.add_task(escape(printable_lines(mask(step or name))), total=None, transferred="")
         task = _Bar(progress, bar)
-        with _report_outcome(self, name, task):
+        with _report_outcome(self, name, task, step):
             try:
                 yield task
             finally:
@@ -407,7 +413,7 @@ class _Bar:
 
 
 @contextmanager
-def _report_outcome(reporter: Reporter, name: str, task: _PlainTask | _Bar) -> Iterator[None]:
+def _report_outcome(reporter: Reporter, name: str, task: _PlainTask | _Bar, step: str) -> Iterator[None]:
     """Print one line when the block ends, such as ``NAME: done in 4.2 s, 1.2 GB``."""
     _log.info("%s: started", name)
     started = time.monotonic()
@@ -419,7 +425,11 @@ def _report_outcome(reporter: Reporter, name: str, task: _PlainTask | _Bar) -> I
         raise
 
     transferred = f", {format_size(task.done)}" if task.done else ""
-    reporter.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
+    outcome = f"{name}: done in {time.monotonic() - started:.1f} s{transferred}"
+    if step:
+        _log.info("%s", outcome)
+    else:
+        reporter.note(outcome)
 
 
 def _format_transferred(done: int, total: int | None) -> str:

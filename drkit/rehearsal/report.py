@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from drkit import __version__
 from drkit.common import state
-from drkit.common.pages import render_page
+from drkit.common.pages import PageFrame, render_page
 from drkit.common.redaction import mask
 from drkit.common.text_format import join_truncated
 from drkit.rehearsal.production import Production
@@ -61,12 +61,13 @@ def tallies(application: JudgedApplication) -> list[str]:
     return cells
 
 
-def render_report(record: RehearsalRecord) -> str:
-    """Return a self-contained HTML page. It has no secret, no log, and no content of the data."""
+def render_report(record: RehearsalRecord, frame: PageFrame | None = None) -> str:
+    """Return an HTML page with no secret, log or content of the data. Only the console passes a ``frame``."""
     times = [time for source in record.sources if (time := point_time(source.point))]
 
     page = render_page(
         "rehearsal_report.html",
+        frame,
         record=record,
         oldest_backup=min(times, default=None),
         outcomes=Outcome,

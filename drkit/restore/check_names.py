@@ -44,7 +44,14 @@ class CheckPublicNames(Step):
         if silent:
             call.note(f"not checked, because they gave no answer at the backup: {join_truncated(silent, _NAMES_SHOWN)}")
 
-        return StepResult(tasks=tuple(_remaining_tasks(moves, NewAddresses(call))))
+        addresses = NewAddresses(call)
+        working = {check.site for check in _list_checks(call, moves)} - problems.keys()
+        sites = {
+            planned.name.name: () if planned.is_indirect else tuple(addresses.of_name(planned.name))
+            for planned in moves
+            if planned.name.name in working
+        }
+        return StepResult(sites=sites, tasks=tuple(_remaining_tasks(moves, addresses)))
 
 
 def _list_checks(call: StepCall, moves: Sequence[PlannedMove]) -> Iterator[SiteCheck]:

@@ -94,6 +94,10 @@ class RestoreReport(Value):
     """The sources that were skipped, or that could not be compared with the backup."""
     compared: tuple[str, ...]
     """What was found equal to the backup, such as "row counts"."""
+    loaded: tuple[str, ...] = ()
+    """The sources that now have their backup's content. A volume that has outlived its cluster is not among them."""
+    sites: dict[str, tuple[str, ...]] = {}
+    """The public names that answer again, with their new addresses. One behind a proxy or a tunnel has none."""
     roles_created: tuple[str, ...]
     warnings: tuple[str, ...]
     plan_warnings: int
@@ -182,6 +186,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
     results = history.results
     unrestored = {entry.step: entry.unrestored for entry in history.entries_of(StatusEntry) if entry.result}
     unverified = (step.source for step in plan.steps if step.id in results and results[step.id].unverified)
+    performed = {step_id for step_id, result in results.items() if not result.skipped}
     compared = {item for result in results.values() for item in result.compared}
     not_compared = {item for result in results.values() for item in result.not_compared}
 
@@ -199,6 +204,8 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         differing_objects=sum(result.differing_objects for result in results.values()),
         unverified=(*plan.skipped, *unverified),
         compared=tuple(sorted(compared - not_compared)),
+        loaded=tuple(step.source for step in plan.steps if step.loads_source and step.id in performed),
+        sites={name: addresses for result in results.values() for name, addresses in result.sites.items()},
         roles_created=tuple(dict.fromkeys(role for result in results.values() for role in result.roles_created)),
         warnings=tuple(dict.fromkeys((*plan.warnings, *_texts(history, "warning")))),
         plan_warnings=len(plan.warnings),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 from itertools import groupby
 
 from drkit.common import state
@@ -14,6 +15,7 @@ from drkit.common.redaction import mask, mask_document
 from drkit.common.text_format import (
     format_duration,
     format_table,
+    join_truncated,
     printable,
     printable_json,
     printable_message,
@@ -21,11 +23,13 @@ from drkit.common.text_format import (
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
 from drkit.restore.report import RestoreReport, open_tasks
+from drkit.sources.kinds import find_kind
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.points.archive_names import point_time
 
 _TEMPLATE = "restore_report.html"
 _TENTHS_BELOW_SECONDS = 10.0
+_MAX_NAMED = 5
 _CRITICAL_MARK = "*"
 
 
@@ -72,7 +76,7 @@ def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
     if brief:
         if report.adoption:  # only a rebuild has this, and its many notes would push the to-do list off the screen
             report = report.replace(notes=(f"the details are in {report.report}",), old_records=(), roles_created=())
-        return [*todo, *_format_remarks(report), format_result(report)]
+        return [*todo, *_format_remarks(report), *_format_returned(report), format_result(report)]
 
     rows = [
         [
@@ -89,6 +93,7 @@ def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
         *format_table(["STEP", "", "START", "DURATION", "DESCRIPTION"], rows),
         f"{_CRITICAL_MARK} the critical path took {format_duration(report.critical_path.seconds)}",
         *_format_remarks(report),
+        *_format_returned(report),
         format_result(report),
     ]
 
@@ -125,6 +130,32 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
         for item in items:
             yield f"NOT RESTORED: {printable(item.what)}: {printable_message(item.reason)}"
         yield f"  to retry: {printable_message(retry)}"
+
+
+def _format_returned(report: RestoreReport) -> Iterator[str]:
+    """Yield the sites that a rebuild has brought back, and from when the applications' data is."""
+    if not (report.finished and report.mode.is_rebuild):
+        return
+
+    names_by_addresses: dict[tuple[str, ...], list[str]] = {}
+    for name, addresses in report.sites.items():
+        names_by_addresses.setdefault(addresses, []).append(name)
+
+    for addresses, names in names_by_addresses.items():
+        place = f" at {', '.join(addresses)}" if addresses else ""
+        yield printable(f"back: {join_truncated(names, _MAX_NAMED)}{place}")
+
+    if not report.verified:  # the remarks name what is missing
+        return
+
+    sources_by_time: dict[datetime, list[str]] = {}
+    for planned in report.sources:
+        time = point_time(planned.point)
+        if time and find_kind(planned.source).content and planned.source in report.loaded:
+            sources_by_time.setdefault(time, []).append(planned.source)
+
+    for time, sources in sorted(sources_by_time.items()):
+        yield printable(f"back: {join_truncated(sources, _MAX_NAMED)} as of {format_timestamp(time)}")
 
 
 def format_result(report: RestoreReport) -> str:

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any
 
 from drkit.common import process
+from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, Stalled
 from drkit.common.progress import NullTask
 from drkit.common.retries import Backoff, retry
@@ -30,6 +31,7 @@ from drkit.common.waiting import poll
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.early_start import EarlyStarts
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
+from drkit.steps.progress import RestoreProgress
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry, VaultsEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import StepMessage, StepResult
@@ -144,6 +146,7 @@ class PlanExecutor:
         done = self._context.results.keys() - {step.id for step in steps if step.always_run}
         errors: dict[str, BaseException] = {}
         running: dict[Future[None], Step] = {}
+        progress = RestoreProgress(steps, done, self._context.reporter, SystemClock())
 
         while True:
             early_starts.collect()
@@ -151,7 +154,8 @@ class PlanExecutor:
                 candidates = [step for step in steps if step.id not in errors]
                 startable = [step for step in candidates if early_starts.allows(step, done, is_busy=bool(running))]
                 for step in ready_steps(startable, done, running.values()):
-                    running[pool.submit(self._run_step, step)] = step
+                    label = progress.start(step)
+                    running[pool.submit(self._run_step, step, label)] = step
 
             awaited: list[Future[Any]] = [*running, *early_starts.questions]
             if not awaited:
@@ -166,11 +170,13 @@ class PlanExecutor:
                 error = future.exception()
                 if error is None:
                     done.add(step.id)
+                    progress.finish(step)
                 else:
                     new_errors[step.id] = error
 
             self._warn_of_failures(new_errors, running.values())
             errors |= new_errors
+            progress.remind(running.values())
 
     def _warn_of_failures(self, failed: Mapping[str, BaseException], running: Iterable[Step]) -> None:
         """Report failures immediately if other steps are still running and would delay the final error."""
@@ -179,7 +185,7 @@ class PlanExecutor:
                 message = f"{step}: {_error_message(error)}; waiting for the running steps to finish: {others}"
                 self._context.reporter.warn(message)
 
-    def _run_step(self, step: Step) -> None:
+    def _run_step(self, step: Step, label: str) -> None:
         context = self._context
         call = StepCall(
             step=step, context=context, is_retry=step.id in context.started, task=NullTask(), record=self._record
@@ -187,7 +193,7 @@ class PlanExecutor:
 
         try:
             self._record(StatusEntry(step=step.id, status=RunStatus.STARTED))
-            result = run_or_give_up(call, lambda: self._run_with_retries(call))
+            result = run_or_give_up(call, lambda: self._run_with_retries(call, label))
             self._record(
                 StatusEntry(step=step.id, status=RunStatus.DONE, result=result, unrestored=tuple(call.unrestored))
             )
@@ -211,7 +217,7 @@ class PlanExecutor:
             )
             raise
 
-    def _run_with_retries(self, call: StepCall) -> StepResult:
+    def _run_with_retries(self, call: StepCall, label: str) -> StepResult:
         failures: list[DrkitError] = []
 
         def backoff_for(error: DrkitError) -> Backoff | None:
@@ -225,10 +231,11 @@ class PlanExecutor:
             if poll(self._failed.is_set, seconds=seconds):
                 raise failures[-1]
 
-        return retry(partial(self._run_once, call), backoff_for, report=warn, pause=pause_unless_another_step_fails)
+        run = partial(self._run_once, call, label)
+        return retry(run, backoff_for, report=warn, pause=pause_unless_another_step_fails)
 
-    def _run_once(self, call: StepCall) -> StepResult:
-        with self._context.reporter.task(call.step.id) as call.task, self._diagnose(call):
+    def _run_once(self, call: StepCall, label: str) -> StepResult:
+        with self._context.reporter.task(call.step.id, step=label) as call.task, self._diagnose(call):
             return self._context.sources.with_fallback(lambda: self._run_recording_vaults(call), self._warn_of_fallback)
 
     def _run_recording_vaults(self, call: StepCall) -> StepResult:

@@ -1,6 +1,6 @@
 """What the journals say about earlier restores, for every command that does not continue one.
 
-A summary reads neither steps nor options, so a restore that another version of drkit started can still be torn down,
+A summary reads no step and few options, so a restore that another version of drkit started can still be torn down,
 and ``prune`` still keeps its recovery points. The models here are therefore subsets of those that ``restore_journal``
 writes, and their fields must keep their names there.
 """
@@ -45,11 +45,16 @@ class RunStatus(StrEnum):
 
 
 class _Request(Value):
+    operation: str = ""
+    only: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+    at: datetime | None = None
     expires: Timestamp | None = None
     temporary: bool = False
 
 
 class _Source(Value):
+    source: str = ""
     point: str
 
 
@@ -60,6 +65,7 @@ class PlanSummary(Value):
     target: str
     request: _Request
     sources: tuple[_Source, ...]
+    steps: tuple[object, ...] = ()
     machines: tuple[object, ...]
     namespaces: tuple[str, ...]
     is_provisional: bool

@@ -32,6 +32,8 @@ class StepResult(Value):
     differing_objects: int = 0
     """The number of Kubernetes objects that differ from the backup."""
     roles_created: tuple[str, ...] = ()
+    sites: dict[str, tuple[str, ...]] = {}
+    """The public names that answer as they did at the backup, with their new addresses."""
     tasks: tuple[Finding, ...] = ()
     """What the step leaves to the user. The report lists it under "to do"."""
 

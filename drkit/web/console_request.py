@@ -53,7 +53,7 @@ class ConsoleRequest(Value, Generic[R]):
     model_config = ConfigDict(extra="forbid")
 
     activity: ClassVar[str] = ""
-    """What the page shows while it waits. Empty for a request that reads only this machine's records."""
+    """What the page shows while it waits. Empty for a request that reads no vault."""
     max_age: ClassVar[float] = 60.0
     """The seconds after which a page requests a new answer."""
 

@@ -21,19 +21,21 @@ from drkit.web.pages.jobs import has_running_jobs
 _IDLE_SECONDS = 120.0
 _POLL_SECONDS = 0.05
 _VAULT_THREADS = 3
+_RECORD_THREADS = 2
+"""One of them may wait some seconds for a cluster that does not answer."""
 
 
 def answer_requests(mailbox: Mailbox, call: ConsoleCall) -> None:
     """Answer requests until there has been no work for two minutes. A job that a request has started counts as work.
 
-    Requests that read only this machine's records have a thread of their own, so that they never wait for a vault.
+    Requests that read no vault have threads of their own, so that they never wait for one.
     """
     running: dict[str, Future[None]] = {}
     last_active = time.monotonic()
 
     with (
         process.thread_pool(_VAULT_THREADS, "vaults") as vault_pool,
-        process.thread_pool(1, "records") as record_pool,
+        process.thread_pool(_RECORD_THREADS, "records") as record_pool,
     ):
         while time.monotonic() - last_active < _IDLE_SECONDS:
             mailbox.record_heartbeat()

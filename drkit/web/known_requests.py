@@ -8,6 +8,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from drkit.web.console_request import ConsoleRequest
+from drkit.web.pages.application import ShowApplication
+from drkit.web.pages.banners import ListRunningRestores, ProbeCluster
 from drkit.web.pages.browse import DiffPoints, FindItems, ListItems, ListPoints, ShowItem
 from drkit.web.pages.drills import ListDrills, ShowDrill
 from drkit.web.pages.jobs import ListJobs, ShowJobLog, StartJobs
@@ -17,8 +19,12 @@ from drkit.web.pages.restores import ListRestores, ShowRestore
 from drkit.web.pages.time_line import ShowTimeLine
 
 _REQUESTS: Final[tuple[type[ConsoleRequest[Any]], ...]] = (
+    # Every page
+    ProbeCluster,
+    ListRunningRestores,
     # Reports
     ShowStatus,
+    ShowApplication,
     ShowTimeLine,
     ShowAudit,
     ListRunbooks,

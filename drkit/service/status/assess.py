@@ -10,16 +10,25 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from drkit.common.findings import Finding, worst_severity
+from drkit.common.findings import Finding, Severity, worst_severity
 from drkit.recovery.check import RECOVERY_KEY
+from drkit.rehearsal.record import Outcome
 from drkit.service.status.accepted_risks import with_acceptance
 from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies
 from drkit.service.status.drills import check_drills
-from drkit.service.status.facts import RestoreFacts, StatusFacts
+from drkit.service.status.facts import Answer, RestoreFacts, StatusFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.jobs import check_jobs, check_scheduler
-from drkit.service.status.model import NOT_REHEARSED, SAFE, VERDICT_BY_SEVERITY, AssessedSource, ClusterStatus
+from drkit.service.status.model import (
+    NOT_REHEARSED,
+    SAFE,
+    VERDICT_BY_SEVERITY,
+    AssessedSource,
+    ClusterStatus,
+    Restorable,
+)
+from drkit.service.status.overview import summarize_applications
 from drkit.service.status.points import check_points
 from drkit.service.status.records import check_records
 from drkit.service.status.rehearsals import (
@@ -59,12 +68,15 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
     judgeable = select_judgeable_sources(facts, sources)
     findings = _rank(with_acceptance(_check_subjects(facts, judgeable), facts.accepted_risks))
 
-    return ClusterStatus(
+    status = ClusterStatus(
         **dict(facts.status, sources=sources),
         verdict=_verdict(findings),
         reasons=_reasons(findings),
         findings=findings,
         at=facts.now,
+        health=facts.health,
+        running_restores=facts.running_restores,
+        restorable=_is_restorable(facts, findings),
         recovery_points=facts.points,
         vaults=facts.vaults,
         storages=facts.storages,
@@ -81,6 +93,30 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         recovery=facts.recovery,
         history=with_rehearsed_days(facts.history, facts.rehearsals),
     )
+    return status.replace(overview=summarize_applications(status))
+
+
+def _is_restorable(facts: StatusFacts, findings: Sequence[Finding]) -> Restorable:
+    """Judge only what would stop a restore today. Most risks, such as a missing scheduler, are about tomorrow."""
+    obstacles = [finding.message for finding in findings if finding.severity is Severity.CRITICAL]
+    obstacles += [finding.message for finding in facts.targets if finding.is_failure]
+    obstacles += [finding.message for finding in check_volume_repositories(facts)]
+    obstacles += [f"the volume {volume} is not backed up" for volume in facts.status.volumes]
+
+    rehearsal = facts.rehearsals.latest
+    if rehearsal and rehearsal.outcome is Outcome.FAILED:
+        obstacles.append(f"the last {rehearsal.summary}")
+
+    if obstacles:
+        return Restorable(answer=Answer.NO, detail=obstacles[0])
+
+    doubts = [f"the vault {vault.name} cannot be read now" for vault in facts.vaults if not vault.reachable]
+    doubts += [f"the verification of {subject} has failed" for subject in facts.verification_failures]
+    if doubts:
+        return Restorable(answer=Answer.UNKNOWN, detail=doubts[0])
+
+    conditions = [f"but {finding.message}" for finding in check_targets(facts.targets) if finding.is_failure]
+    return Restorable(answer=Answer.YES, detail=conditions[0] if conditions else "")
 
 
 def add_local_facts(

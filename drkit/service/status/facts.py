@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
+from enum import StrEnum
 from pathlib import Path
 from typing import Self
 
@@ -17,6 +18,7 @@ from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.providers.hetzner.storage_box import StorageBox
 from drkit.recovery.check import RecoveryFacts
 from drkit.rehearsal.record import RehearsalRecord
+from drkit.restore.listing import ListedRestore
 from drkit.vault.fill_level import Measurement
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.verify.known_problems import FailedTrial
@@ -243,6 +245,28 @@ class SchedulerFacts:
     unscheduled_vaults: tuple[str, ...] = ()
 
 
+class Answer(StrEnum):
+    """The short answer to one of the overview's questions."""
+
+    YES = "yes"
+    PARTLY = "partly"
+    NO = "no"
+    UNKNOWN = "not known"
+
+
+@dataclass(frozen=True)
+class ClusterHealth:
+    """Whether the cluster is up now. ``hint`` is the command to start with if it is not."""
+
+    answer: Answer
+    detail: str
+    hint: str = ""
+
+    @property
+    def is_down(self) -> bool:
+        return self.answer is Answer.NO
+
+
 @dataclass(frozen=True)
 class StatusFacts:
     """All facts about a cluster's backups, restores, drills and jobs at one moment."""
@@ -300,6 +324,9 @@ class StatusFacts:
     rehearsals: RehearsalFacts = RehearsalFacts()
     unadopted: str = ""
     """The id of the restore that has replaced the configured cluster."""
+    health: ClusterHealth | None = None
+    """None if only databases are configured."""
+    running_restores: tuple[ListedRestore, ...] = ()
     live_cluster: tuple[Finding, ...] = ()
     """What a restore has left waiting: pods at the gate, and deployments of Flux and Argo CD."""
 

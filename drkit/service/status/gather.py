@@ -13,12 +13,13 @@ from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
 from drkit.recovery.check import check_recovery
 from drkit.recovery.risk_record import accepted_risks
+from drkit.restore.listing import list_running_restores
 from drkit.service.schedule import job_records
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.facts import StatusFacts
-from drkit.service.status.live_cluster import read_live_findings
+from drkit.service.status.live_cluster import read_cluster_health, read_live_findings
 from drkit.service.status.points import describe_points, read_regular_points
 from drkit.service.status.rehearsals import read_rehearsal_facts
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
@@ -74,6 +75,8 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     trials = failed_trials(cluster).read()
     restore_skipped = frozenset(name for name in source_names if config.verify.skips_restore(name))
 
+    health = read_cluster_health(config)
+
     return StatusFacts(
         now=now,
         # What is backed up.
@@ -106,7 +109,9 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         full_restores=read_full_restores(config),
         rehearsals=read_rehearsal_facts(config, now),
         unadopted=read_unadopted_restore(config),
-        live_cluster=read_live_findings(config),
+        health=health,
+        running_restores=list_running_restores(cluster),
+        live_cluster=() if health and health.is_down else read_live_findings(config),
         # Whether it will stay that way.
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=None if config.is_remote_control else job_records.read_scheduler_facts(config),

@@ -1,23 +1,63 @@
-"""What a restore has left waiting in the live cluster: pods at the gate, and deployments of Flux and Argo CD."""
+"""Whether the live cluster is up, and what a restore has left waiting there: pods at the gate, Flux and Argo CD."""
 
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 
 from drkit.cluster import lease
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
-from drkit.common.errors import DrkitError
+from drkit.cluster.views.nodes import NodeView
+from drkit.common.errors import DrkitError, KubeUnreachable, NodeUnreachable
 from drkit.common.findings import Finding
+from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
+from drkit.service.status.facts import Answer, ClusterHealth
 from drkit.service.status.findings import note, risk
 from drkit.sources.objects.gate.admission_policy import read_gate
 from drkit.sources.objects.gitops.report import list_pauses
 
+_HEALTH_LIMITS = replace(FAIL_FAST_LIMITS, connect_seconds=2.5)
+"""One lost packet, which TCP repeats after a second, must not look like a dead cluster."""
+_MAX_NAMED_NODES = 3
+
 _log = logging.getLogger(__name__)
+
+
+def read_cluster_health(config: Config) -> ClusterHealth | None:
+    """Ask the API server for its nodes, for a few seconds at most. Return None if there is no cluster."""
+    try:
+        api = connect_cluster(config.cluster, _HEALTH_LIMITS)
+        if api is None:
+            return None
+
+        with closing(api):
+            nodes = NodeView.read_all(api)
+    except (KubeUnreachable, NodeUnreachable) as error:
+        _log.info("the cluster does not answer: %s", error.message)
+        return ClusterHealth(Answer.NO, "its API server does not answer", _rebuild_hint(config))
+    except DrkitError as error:
+        return ClusterHealth(Answer.UNKNOWN, error.message, "drkit check")
+
+    unready = [node.name for node in nodes if not node.ready]
+    detail = f"{len(nodes) - len(unready)} of {len(nodes)} nodes are ready"
+    if unready:
+        detail += f", but not {join_truncated(unready, _MAX_NAMED_NODES)}"
+
+    if unready or not nodes:
+        return ClusterHealth(Answer.PARTLY, detail, "kubectl describe nodes")
+    return ClusterHealth(Answer.YES, detail)
+
+
+def _rebuild_hint(config: Config) -> str:
+    if targets := config.rebuild_targets:
+        return f"drkit restore --to {shlex.quote(targets[0])}  # if it is lost"
+    return "drkit runbook every-node-lost"
 
 
 def read_live_findings(config: Config) -> tuple[Finding, ...]:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from drkit.backup.source_history import BackupHistory
+from drkit.backup.source_history import BackupHistory, DayMark
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Timestamp, Value
 from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.recovery.check import RecoveryFacts
 from drkit.rehearsal.record import Outcome, RehearsalRecord
+from drkit.restore.listing import ListedRestore
 from drkit.service.status.facts import (
+    Answer,
+    ClusterHealth,
     CopyFacts,
     DrillFacts,
     JobFacts,
@@ -19,6 +22,7 @@ from drkit.service.status.facts import (
     StorageFacts,
     VaultFacts,
 )
+from drkit.vault.points.applications import DataItem
 from drkit.verify.recoverability import Recoverability, SourceStatus
 
 SAFE = "safe"
@@ -50,6 +54,56 @@ class AssessedSource(SourceStatus):
     age_limit: int
     unknown: bool
     """Whether it looks overdue, but may have a newer backup in an unreachable vault."""
+    is_unreadable: bool = False
+    """Whether the repository with its newest backup does not open."""
+
+    @property
+    def is_overdue(self) -> bool:
+        comparable = not self.removed and not self.unknown
+        return comparable and self.age is not None and self.age > self.age_limit
+
+
+class PossibleLoss(Value):
+    """What a disaster would cost now of one kind of content, such as ``files``."""
+
+    content: str
+    seconds: int | None
+    """The age of the newest state that a restore can reach; None if some of it has no backup."""
+    is_unknown: bool = False
+    """Whether a place that has its backups cannot be read."""
+
+
+class ApplicationStatus(Value):
+    """One row of the overview; see ``overview.py``.
+
+    Attributes:
+        undo: its name for ``drkit undo``; empty for the cluster.
+        parts: selects its ``sources``; see ``is_among``.
+        left_out: its data that no backup has.
+        rehearsal: how it did in the last rehearsal, if that had it.
+        data_restored_at: since when all its data has been restored in a test.
+        size: in bytes.
+    """
+
+    name: str
+    undo: str = ""
+    public_names: tuple[str, ...] = ()
+    parts: tuple[str, ...] = ()
+    sources: tuple[str, ...] = ()
+    left_out: tuple[DataItem, ...] = ()
+    losses: tuple[PossibleLoss, ...] = ()
+    has_problem: bool = False
+    rehearsal: Outcome | None = None
+    data_restored_at: Timestamp | None = None
+    size: int = 0
+    days: tuple[DayMark, ...] = ()
+
+
+class Restorable(Value):
+    """Whether a restore that starts now would bring everything back, and if not, the first reason."""
+
+    answer: Answer
+    detail: str = ""
 
 
 class LastVerification(Value):
@@ -69,6 +123,11 @@ class ClusterStatus(Recoverability):
     at: Timestamp
     findings: tuple[Finding, ...]
     """Worst first. A subject such as ``source/database/shop`` identifies a finding across runs."""
+
+    health: ClusterHealth | None = None
+    running_restores: tuple[ListedRestore, ...] = ()
+    restorable: Restorable
+    overview: tuple[ApplicationStatus, ...] = ()
 
     # The facts; see StatusFacts.
     sources: tuple[AssessedSource, ...]

@@ -21,19 +21,19 @@ from drkit.common.text_format import (
     printable_message,
 )
 from drkit.service.status.applications import APPLICATION_COLUMNS, application_rows
-from drkit.service.status.facts import DrillFacts, VaultFacts
+from drkit.service.status.facts import DrillFacts, JobFacts, VaultFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.model import ACCEPTABLE, NOT_REHEARSED, AssessedSource, ClusterStatus, LastVerification
-from drkit.sources.kinds import find_kind
+from drkit.service.status.overview import describe_last_test, describe_loss
 from drkit.vault.fill_level import DiskSpace
 from drkit.vault.points.applications import Application
 
 NEVER = "never"
 MAX_ROWS = 200
 
-_MAX_BRIEF_ROWS = 30
+_MAX_BRIEF_ROWS = 50
 _MAX_PER_KIND = 5
-"""Lists are shortened by kind, so that many databases do not hide the only volume."""
+"""Findings are shortened by topic, so that many of one kind hide no other."""
 
 
 class StatusTable(NamedTuple):
@@ -54,33 +54,62 @@ def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterato
         headline += f" (accepted: {join_truncated(status.accepted_risks, _MAX_PER_KIND)})"
 
     yield printable(headline)
-    yield from _format_findings(status.findings)
+    yield from _format_answers(status)
+    yield from _format_overview(status, _MAX_BRIEF_ROWS if brief else MAX_ROWS)
+
     yield ""
+    yield from _format_findings(status.findings)
+    if status.findings:
+        yield ""
 
     activity = [*_describe_choices(status), *summarize_activity(status)]
     width = max(len(label) for label, _ in activity)
     for label, value in activity:
         yield printable(f"{label.ljust(width)}  {value}")
 
-    yield from render_applications(status.applications, max_rows=_MAX_BRIEF_ROWS if brief else MAX_ROWS)
-
     if brief:
-        yield from _format_brief_sources(status)
         yield "all details: drkit status --verbose"
         return
 
+    yield from render_applications(status.applications)
     for table in build_tables(status):
         yield from _format_table(table)
 
 
-def render_applications(applications: Sequence[Application], *, max_rows: int = MAX_ROWS) -> Iterator[str]:
-    """Yield an empty line and the table of the applications, or nothing if there are none."""
-    for table in _shorten_tables([_applications_table(applications)], max_rows):
+def _format_answers(status: ClusterStatus) -> Iterator[str]:
+    if health := status.health:
+        yield printable_message(f"is the cluster up?     {health.answer}, {health.detail}")
+        if health.hint:
+            yield f"                       {health.hint}"
+
+    for restore in status.running_restores:
+        yield printable(f"running now            {restore.title}, {restore.done_steps} of {restore.steps} steps done")
+
+    restorable = status.restorable
+    reason = f", {restorable.detail}" if restorable.detail else ""
+    yield printable_message(f"could it be restored?  {restorable.answer}{reason}")
+
+
+def _format_overview(status: ClusterStatus, max_rows: int) -> Iterator[str]:
+    rows = []
+    for application in status.overview:
+        first_loss, *other_losses = describe_loss(application)
+        rows.append((application.name, first_loss, describe_last_test(status, application)))
+        rows += [("", loss, "") for loss in other_losses]
+
+    table = StatusTable("Applications", ("application", "would lose right now", "came back in a test"), rows)
+    for shortened in _shorten_tables([table], max_rows):
+        yield from _format_table(shortened)
+
+
+def render_applications(applications: Sequence[Application]) -> Iterator[str]:
+    """Yield an empty line and the table of the applications' data, or nothing if there are none."""
+    for table in _shorten_tables([_applications_table(applications)]):
         yield from _format_table(table)
 
 
 def _applications_table(applications: Sequence[Application]) -> StatusTable:
-    return StatusTable("Applications", APPLICATION_COLUMNS, application_rows(applications))
+    return StatusTable("Data", APPLICATION_COLUMNS, application_rows(applications))
 
 
 def _format_table(table: StatusTable) -> Iterator[str]:
@@ -92,18 +121,14 @@ def _format_table(table: StatusTable) -> Iterator[str]:
 
 def render_status_html(status: ClusterStatus, frame: PageFrame | None = None) -> str:
     """Render the status as the console's overview, or without a frame as a self-contained page."""
-    ages = [source.age for source in status.sources if source.age is not None and not source.removed]
-
     return render_page(
         "status.html",
         frame,
         status=status,
-        rpo=format_age(max(ages)) if ages else NEVER,
         spaces=_known_spaces(status),
-        is_overdue=_is_overdue,
-        find_kind=find_kind,
-        applications=next(_shorten_tables([_applications_table(status.applications)]), None),
-        tables=_shorten_tables(_common_tables(status)),
+        describe_loss=describe_loss,
+        describe_last_test=describe_last_test,
+        tables=[*_shorten_tables([_applications_table(status.applications)]), *build_tables(status)],
     )
 
 
@@ -171,42 +196,19 @@ def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
     return entries
 
 
-def _format_brief_sources(status: ClusterStatus) -> Iterator[str]:
-    rows_by_kind = defaultdict(list)
-    for source in status.sources:
-        if source.unknown:
-            age = "not known"
-        else:
-            age = _format_backup_age(source) or _format_newest_point(source)
-        rows_by_kind[source.kind].append([printable(source.source), age, _format_source_verification(status, source)])
-
-    rows = []
-    for kind, similar in rows_by_kind.items():
-        shown = count_shown(len(similar), _MAX_PER_KIND)
-        rows += similar[:shown]
-        if len(similar) > shown:
-            rows.append([printable(f"{kind}/… ({len(similar) - shown} more)"), "", ""])
-
-    if rows:
-        yield ""
-        yield from format_table(["SOURCE", "BACKUP AGE", "VERIFIED"], rows)
-
-
 def build_tables(status: ClusterStatus) -> Iterator[StatusTable]:
     """Yield all non-empty tables, each limited to ``MAX_ROWS`` rows."""
-    yield from _shorten_tables([_sources_table(status), *_common_tables(status), _jobs_table(status)])
-
-
-def _common_tables(status: ClusterStatus) -> list[StatusTable]:
-    """Return the tables that the text and the page share."""
-    return [
+    tables = [
+        _sources_table(status),
         _vaults_table(status),
         _copies_table(status),
         _coverage_table(status),
         _storage_boxes_table(status),
         _drills_table(status),
         _restores_table(status),
+        _jobs_table(status),
     ]
+    yield from _shorten_tables(tables)
 
 
 def _shorten_tables(tables: Sequence[StatusTable], max_rows: int = MAX_ROWS) -> Iterator[StatusTable]:
@@ -253,7 +255,7 @@ def _format_backup_age(source: AssessedSource) -> str:
         return ""
 
     age = format_age(source.age)
-    return f"TOO OLD: {age}" if _is_overdue(source) else age
+    return f"TOO OLD: {age}" if source.is_overdue else age
 
 
 def _format_source_verification(status: ClusterStatus, source: AssessedSource) -> str:
@@ -270,11 +272,6 @@ def _format_newest_point(source: AssessedSource) -> str:
         message = "not known: the vault is unavailable"
         return f"{source.point}; newer ones are {message}" if source.point else message
     return source.point or "NEVER BACKED UP"
-
-
-def _is_overdue(source: AssessedSource) -> bool:
-    comparable = not source.removed and not source.unknown
-    return comparable and source.age is not None and source.age > source.age_limit
 
 
 def _vaults_table(status: ClusterStatus) -> StatusTable:
@@ -390,7 +387,7 @@ def _jobs_table(status: ClusterStatus) -> StatusTable:
     rows = [
         (
             job.name,
-            "FAILING" if job.failing else "ok",
+            _format_job_state(job),
             _ago(status, job.succeeded),
             format_timestamp(job.due) if job.due else "",
         )
@@ -399,3 +396,9 @@ def _jobs_table(status: ClusterStatus) -> StatusTable:
 
     headings = ("job", "status", "last success", "next run")
     return StatusTable("Jobs", headings, rows)
+
+
+def _format_job_state(job: JobFacts) -> str:
+    if job.failing:
+        return "FAILING"
+    return "ok" if job.succeeded else "has not run yet"

@@ -49,6 +49,7 @@ def assess_sources(facts: StatusFacts) -> tuple[AssessedSource, ...]:
                 read_at=source.verified_at,
                 age_limit=limit,
                 unknown=looks_overdue and may_have_newer_backup,
+                is_unreadable=source.source in facts.unreadable_volumes,
             )
         )
 

@@ -33,6 +33,7 @@ class Commands(SourceKind[CommandDetails], BrowsableKind):
     """One dump for each database server that the inventory finds, and for each further entry of ``command_sources``."""
 
     name = "command"
+    content = "records"
     details = CommandDetails
     restores_to_verify = True
     verified_last = True

@@ -41,6 +41,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
     """One consistent dump of each database, whether it runs in a pod or a connection string reaches it."""
 
     name = "database"
+    content = "rows"
     details = DumpDetails
     traits = DATABASE_TRAITS
     restores_to_verify = True

@@ -48,9 +48,3 @@ class VolumeDetails(Details):
         if self.dumped_while_running:
             return f"{COPIED_WHILE_RUNNING}, and may be inconsistent: the files of its database server"
         return ""
-
-
-def parts_of_dump(dump: str) -> tuple[str, ...]:
-    """Return the names of a dump's sources, for ``is_among``. PostgreSQL has one for each database, and its roles."""
-    kind, _, server = dump.partition("/")
-    return (dump, f"{dump}/", f"globals/{server}") if kind == "database" else (dump,)

@@ -50,6 +50,7 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
     """One linked repository for each claim and each ``hostPath`` that the inventory protects."""
 
     name = "volumes"
+    content = "files"
     details = VolumeDetails
     reads_to_list = True
     verified_last = True

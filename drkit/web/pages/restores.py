@@ -9,37 +9,21 @@ Each start of the restore, also with ``--resume``, adds an *attempt* to it.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
 from typing import ClassVar
 
-from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.common.errors import NoSuchPoint
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
-from drkit.config.model import Config
+from drkit.restore.listing import ListedRestore, RestoreState, list_restores
 from drkit.restore.report import RestoreReport, build_report
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, read_history
-from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries
-from drkit.steps.target_lock import running_restores
-from drkit.vault.points.archive_names import point_time
+from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
 RUNNING = "running"
-FINISHED = "finished"
-UNFINISHED = "not finished"
-REMOVED = "removed"  # what the restore had built was torn down
 WAITING = "waiting"
 
 _MAX_LISTED = 30
-
-
-class ListedRestore(Value):
-    """A restore, and whether it is ``RUNNING``, ``FINISHED``, ``UNFINISHED`` or ``REMOVED``."""
-
-    target: str
-    restore: str
-    started: Timestamp
-    state: str
 
 
 class RestoreList(Value):
@@ -56,7 +40,7 @@ class ListRestores(ConsoleRequest[RestoreList]):
     def answer(self, call: ConsoleCall) -> RestoreList:
         config = call.config()
         newest_journals = journal_paths()[:_MAX_LISTED]
-        return RestoreList(restores=tuple(list_restores(config, newest_journals)))
+        return RestoreList(restores=tuple(list_restores(config.cluster.name, newest_journals)))
 
 
 class StepProgress(Value):
@@ -89,7 +73,7 @@ class ShowRestore(ConsoleRequest[RestoreProgress]):
         journals = [path for path in journal_paths(self.target) if path.stem == self.restore]
 
         # The state is read first. If the restore had ended by then, what is read later includes its report.
-        listed = next(list_restores(call.config(), journals), None)
+        listed = next(list_restores(call.config().cluster.name, journals), None)
         if listed is None:
             raise self._not_started_error()
 
@@ -99,49 +83,12 @@ class ShowRestore(ConsoleRequest[RestoreProgress]):
 
         report = build_report(history.plan, history)
         progress = RestoreProgress(target=listed.target, started=listed.started)
-        if listed.state == RUNNING:
+        if listed.state is RestoreState.RUNNING:
             return progress.replace(steps=tuple(_list_steps(history, report)))
         return progress.replace(report=_prefer_saved_report(report))
 
     def _not_started_error(self) -> NoSuchPoint:
         return NoSuchPoint(f"no restore {self.restore} to {self.target} was started on this machine")
-
-
-def list_restores(config: Config, journals: list[Path]) -> Iterator[ListedRestore]:
-    """Yield the restores of this cluster among the journals."""
-    targets = {path.parent.name for path in journals}
-    running_journals = {_running_journal(target) for target in targets}
-
-    for summary in read_summaries(journals):
-        started = point_time(summary.restore_id.upper())  # the id has the form of a point's id, in lower case
-        if started and summary.plan.cluster == config.cluster.name:
-            yield ListedRestore(
-                target=summary.plan.target,
-                restore=summary.restore_id,
-                started=started,
-                state=_restore_state(summary, holds_lock=summary.path in running_journals),
-            )
-
-
-def _running_journal(target: str) -> Path | None:
-    """Return the journal of the restore that holds the target's lock, if one does.
-
-    That is the journal that was written last. It need not be the newest, because an older restore can be resumed.
-    """
-    # Journals may be deleted meanwhile. max() raises ValueError if none is left.
-    with suppress(FileNotFoundError, PreflightFailed, ValueError):
-        if running_restores([target]):
-            return max(journal_paths(target), key=lambda path: path.stat().st_mtime)
-
-    return None
-
-
-def _restore_state(summary: RestoreSummary, *, holds_lock: bool) -> str:
-    if summary.destroyed:
-        return REMOVED
-    if summary.succeeded:
-        return FINISHED
-    return RUNNING if holds_lock else UNFINISHED
 
 
 def _prefer_saved_report(from_journal: RestoreReport) -> RestoreReport:

@@ -19,16 +19,17 @@ from drkit.browse.inspect_points import describe_state
 from drkit.common.clock import SystemClock
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
+from drkit.config.sections import SOURCE_GROUPS
 from drkit.drill import history
 from drkit.drill.verdict import INVALID, PASSED
 from drkit.interfaces.continuous_archive import ContinuousStatus
+from drkit.restore.listing import ListedRestore, RestoreState, list_restores
 from drkit.sources.kinds import read_continuous_status
 from drkit.steps.restore_summaries import journal_paths
 from drkit.vault.points.descriptor import RESTORED
 from drkit.vault.points.model import Point
 from drkit.web.console_request import ConsoleCall, ConsoleRequest
 from drkit.web.pages.drills import read_runs
-from drkit.web.pages.restores import UNFINISHED, list_restores
 
 POINTS = "Recovery points"
 SHRINKAGE = "Shrinkage"
@@ -75,6 +76,7 @@ class TimeLineEvent(Value):
     mark: EventMark
     text: str
     link: dict[str, str]
+    restore: ListedRestore | None = None
 
 
 class TimeLine(Value):
@@ -182,9 +184,17 @@ def _tick_label(moment: datetime) -> str:
     return f"{moment:%b} {moment.day}"
 
 
+def _describe_point(point: Point) -> str:
+    if point.summary.before_undo:
+        return "state saved before an undo"
+
+    groups = [f"the {group}" for group in SOURCE_GROUPS if point.has_group(group)]
+    return f"backup of {' and '.join(groups)}"
+
+
 def _point_event(point: Point) -> TimeLineEvent:
     is_verified = point.verified is not None and point.verified.level == RESTORED
-    text = f"{point.id}: {describe_state(point)}"
+    text = f"{_describe_point(point)}: {describe_state(point)}"
     if is_verified:
         text += ", passed verify --deep"
     if point.summary.note:
@@ -230,11 +240,12 @@ def _drill_events(config: Config, start: datetime) -> Iterator[TimeLineEvent]:
 
 
 def _restore_events(config: Config) -> Iterator[TimeLineEvent]:
-    for restore in list_restores(config, journal_paths()):
+    for restore in list_restores(config.cluster.name, journal_paths()):
         yield TimeLineEvent(
             lane=RESTORES,
             at=restore.started,
-            mark=EventMark.BAD if restore.state == UNFINISHED else EventMark.PLAIN,
-            text=f"restore to {restore.target}: {restore.state}",
+            mark=EventMark.BAD if restore.state is RestoreState.UNFINISHED else EventMark.PLAIN,
+            text=f"{restore.title}: {restore.state}",
+            restore=restore,
             link={"target": restore.target, "restore": restore.restore},
         )

@@ -12,12 +12,15 @@ from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 from drkit.common.findings import Finding
-from drkit.common.pages import PageFrame, render_page
+from drkit.common.pages import Banner, PageFrame, link, render_page
+from drkit.service.status.facts import ClusterHealth
 from drkit.web.console_request import ConsoleRequest, R
 from drkit.web.mailbox import Answer, Mailbox
+from drkit.web.pages.banners import ListRunningRestores, ProbeCluster
 
 _QUIET_AGE = timedelta(seconds=15)
 """A quick request renews a result below this age without a notice, which would flicker on a live page."""
+_BANNER_AGE = timedelta(minutes=2)
 _NO_WORKER = Finding(
     message="no drkit process answers the console",
     hint="check that the scheduler is running, and read its log: drkit schedule show",
@@ -44,6 +47,7 @@ class PageView:
         self._cluster = cluster
         self._zone_name = zone
         self._answers: list[_UsedAnswer] = []
+        self._awaits_banner = False
 
     def ask(self, request: ConsoleRequest[R]) -> R | None:
         """Return the last result at once, or None. If it is missing or too old, also request a new one."""
@@ -67,6 +71,7 @@ class PageView:
         answers = [answer for _, answer in self._answers]
         is_waiting = any(answer.waiting_seconds is not None for answer in answers)
         now = datetime.now(UTC)
+        banners = self._banners()
 
         problems = [problem] if problem else []
         problems.extend(answer.error for answer in answers if answer.error)
@@ -83,7 +88,8 @@ class PageView:
             read_at=min((answer.at for answer in answers if answer.at), default=None),
             activity=self._describe_activity(now),
             problems=distinct_problems,
-            is_updating=is_live or is_waiting,
+            banners=banners,
+            is_updating=is_live or is_waiting or self._awaits_banner or bool(banners),
         )
 
     def render(self, section: str, template: str, *, is_live: bool = False, **values: object) -> str:
@@ -93,6 +99,40 @@ class PageView:
     def render_waiting(self, section: str) -> str:
         """Return the page for a report that has no result yet."""
         return self.render(section, "waiting")
+
+    def cluster_health(self) -> ClusterHealth | None:
+        """Return whether the cluster is up; None if there is no cluster, or no recent answer yet."""
+        probed = self._ask_for_banner(ProbeCluster())
+        return probed.health if probed else None
+
+    def _banners(self) -> tuple[Banner, ...]:
+        running = self._ask_for_banner(ListRunningRestores())
+        banners = [
+            Banner(
+                text=f"The {restore.title} is running.",
+                link_text="Follow it",
+                address=link("/restore/run", target=restore.target, restore=restore.restore),
+                done_steps=restore.done_steps,
+                steps=restore.steps,
+            )
+            for restore in (running.restores if running else ())
+        ]
+
+        health = self.cluster_health()
+        if health and health.is_down:
+            address = link("/runbooks/page", situation="every-node-lost")
+            command = "" if banners else health.hint
+            banners.append(Banner("The cluster does not answer.", "Read what to check first", address, command))
+
+        return tuple(banners)
+
+    def _ask_for_banner(self, request: ConsoleRequest[R]) -> R | None:
+        """Return a recent result, or None. Unlike with ``ask``, the page has no notice about waiting for it."""
+        answer = self.mailbox.ask(request)
+        self._awaits_banner |= answer.waiting_seconds is not None
+
+        is_recent = answer.at is not None and datetime.now(UTC) - answer.at < _BANNER_AGE
+        return answer.result if is_recent else None
 
     def _describe_activity(self, now: datetime) -> str:
         """Return the notice for the first waiting request that needs one, or an empty string."""

@@ -22,9 +22,13 @@ from drkit.common.findings import Finding
 from drkit.common.pages import read_asset, render_page
 from drkit.common.user_time import parse_user_time
 from drkit.drill.report.verdict_page import render_verdict_page
+from drkit.rehearsal.report import render_report as render_rehearsal_report
 from drkit.restore import report_output
+from drkit.service.status.overview import describe_last_test, describe_loss
 from drkit.service.status.report import render_status_html
+from drkit.sources.kinds import find_kind
 from drkit.web.console_request import ConsoleRequest
+from drkit.web.pages.application import ShowApplication
 from drkit.web.pages.browse import PAGE_SIZE, DiffPoints, FindItems, ListItems, ListPoints, ShowItem
 from drkit.web.pages.drills import ListDrills, ShowDrill
 from drkit.web.pages.jobs import ListJobs, ShowJobLog, StartJobs
@@ -49,7 +53,41 @@ def _overview() -> str:
     if status is None:
         return _view().render_waiting("Overview")
 
+    # The status may be a minute old, and must not contradict the banner above it.
+    status = status.replace(health=_view().cluster_health() or status.health)
     return render_status_html(status, _view().frame("Overview"))
+
+
+@routes.get("/application")
+def _application() -> str:
+    name = flask.request.args.get("name", "")
+    status = _view().ask(ShowStatus())
+
+    application = next((row for row in status.overview if row.name == name), None) if status else None
+    history = _view().ask(ShowApplication(name=name, parts=application.parts)) if application else None
+
+    return _view().render(
+        "Overview",
+        "application",
+        name=name,
+        status=status,
+        application=application,
+        history=history,
+        describe_loss=describe_loss,
+        describe_last_test=describe_last_test,
+        find_kind=find_kind,
+    )
+
+
+@routes.get("/rehearsal")
+def _rehearsal() -> str | Response:
+    status = _view().ask(ShowStatus())
+    if status is None:
+        return _view().render_waiting("Overview")
+
+    if status.rehearsal is None:
+        return flask.redirect(flask.url_for("._runbook", situation="rehearse"), HTTPStatus.SEE_OTHER)
+    return render_rehearsal_report(status.rehearsal, _view().frame("Overview"))
 
 
 @routes.get("/time-line")
@@ -96,7 +134,8 @@ def _restore() -> str:
 
     choices = _view().ask(ListChoices(source=source))
     restores = _view().ask(ListRestores())
-    return _view().render("Restore", "restore", form=form, choices=choices, restores=restores)
+    status = None if form["name"] else _view().ask(ShowStatus())
+    return _view().render("Restore", "restore", form=form, choices=choices, restores=restores, status=status)
 
 
 @routes.get("/restore/plan")

@@ -83,7 +83,7 @@ def test_cluster_at_hetzner(
     text = file.read_text()
     again = drkit(*INIT).stdout
     assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in again
-    assert "volumes/default/pages" in again
+    assert "claim pages" in again
     assert ("backed up as" in again, file.read_text()) == (False, text)
     plan = drkit("restore", "--recovery-key", KEY_FILE, "--to", "new-cluster", "--plan").stdout
     assert " balancer: " in plan

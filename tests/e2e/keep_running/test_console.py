@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -11,7 +12,7 @@ from datetime import UTC, datetime, time, timedelta
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -20,6 +21,7 @@ from playwright.sync_api import Browser, Page, expect
 from psycopg import sql
 
 from drkit.common.values import from_document
+from drkit.rehearsal.record import save_record
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.web.known_requests import KNOWN_REQUESTS
 from drkit.web.server.console_app import create_app
@@ -31,6 +33,7 @@ from tests.support.console import HOSTILE, Console, chromium, running_console, s
 from tests.support.html_checks import browser_needed
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.rehearsal_records import rehearsed
 from tests.support.runbooks import Block, guide
 from tests.support.site import Site, finish
 from tests.support.waiting import until
@@ -100,7 +103,7 @@ def back_up_at(site: Site, moment: datetime) -> None:
 
 
 @pytest.mark.hours
-def test_four_clicks_lead_to_the_command_that_restores_a_table(
+def test_five_clicks_lead_to_the_command_that_restores_a_table(
     site: Site, shop: str, page: Page, zone: ZoneInfo
 ) -> None:
     yesterday = datetime.now(zone).date() - timedelta(days=1)
@@ -113,6 +116,7 @@ def test_four_clicks_lead_to_the_command_that_restores_a_table(
     with running_console(site) as console:
         page.goto(console.link)
         expect(page.get_by_role("img", name="Days: 1 backed up, 29 no backup").first).to_be_visible()
+        page.get_by_role("link", name="database/shop").click()
         page.get_by_role("link", name="Restore database/shop").click()
         page.get_by_role("radio", name="public.orders").click()
         page.get_by_label("As of").click()
@@ -134,7 +138,7 @@ def test_four_clicks_lead_to_the_command_that_restores_a_table(
 
 @pytest.mark.hours
 @pytest.mark.usefixtures("shop")
-def test_backup_is_started_by_the_scheduler_and_a_restore_is_followed_live(site: Site, page: Page) -> None:
+def test_backup_is_started_by_the_scheduler(site: Site, page: Page) -> None:
     site.environment["PASSPHRASE"] = (site.path / "passphrase").read_text()
     site.config.write_text(site.config.read_text().replace("{file: passphrase}", "{env: PASSPHRASE}"))
 
@@ -148,7 +152,6 @@ def test_backup_is_started_by_the_scheduler_and_a_restore_is_followed_live(site:
 
             page.get_by_role("link", name="backup/databases").click()
             expect(page.locator(".log")).to_contain_text("database/shop")
-            follow_a_restore(site, page, console)
     finally:
         scheduler.terminate()
         assert finish(scheduler).status == 0
@@ -156,11 +159,49 @@ def test_backup_is_started_by_the_scheduler_and_a_restore_is_followed_live(site:
     assert len(site.points()) == 1
 
 
+@pytest.mark.usefixtures("api")
+def test_undo_in_three_clicks_then_a_dead_cluster_and_its_restore(site: Site, shop: str, page: Page) -> None:
+    site.run("backup", "databases")
+    with site.connect(shop) as session:
+        session.execute("delete from orders")
+
+    with running_console(site) as console:
+        page.goto(console.link)
+        expect(page.locator(".applications > li", has_text="database/shop")).to_contain_text("of rows")
+        expect(page.locator(".banner")).to_have_count(0)
+
+        page.get_by_role("link", name="database/shop").click()
+        page.get_by_role("link", name="Undo to the last backup").click()
+        page.get_by_role("button", name="Copy").click()
+        until(lambda: page.evaluate("navigator.clipboard.readText()"))
+        command = page.evaluate("navigator.clipboard.readText()")
+
+        site.run_block(Block(f"{command} --confirm shop", 0))
+        with site.connect(shop) as session:
+            assert session.execute("select count(*) from orders").fetchone() == (3,)
+
+        page.get_by_role("link", name="Restore", exact=True).click()
+        expect(page.get_by_role("link", name="shop undone to today")).to_be_visible()
+
+        kubeconfig(site.path, "http://127.0.0.1:1")
+        for path in ("/jobs", "/"):
+            page.goto(console.origin + path)
+            expect(page.locator(".banner")).to_contain_text(re.compile(r"The cluster does not answer.\s+drkit "))
+        expect(page.locator(".answer").first).to_contain_text("No")
+        require_usable(page, [("light", 360)])
+
+        follow_a_restore(site, page, console)
+
+
 def follow_a_restore(site: Site, page: Page, console: Console) -> None:
     with site.connect("postgres") as session, session.transaction():
         session.execute("lock table pg_database in share mode")  # the restore waits at CREATE DATABASE
-        restore = site.start("restore", "--to", "spare")
-        until(lambda: page.goto(f"{console.origin}/restore") and page.get_by_text("is running").count(), 300, 2)
+        restore = site.start("restore", "--to", "spare", "--only", "database/shop")
+        for path in ("/runbooks", "/"):
+            page.goto(console.origin + path)
+            banner = page.locator(".banner").first
+            expect(banner).to_contain_text(re.compile(r"The restore of shop to spare is running.\s+\d+ of \d+ steps"))
+
         page.get_by_role("link", name="Follow it").click()
         expect(page.get_by_role("row", name="create shop")).to_contain_text("running")
         page.evaluate("window.wasNotReloaded = true")
@@ -176,7 +217,7 @@ def test_page_says_when_it_waits_and_when_it_is_stale(site: Site, shop: str, pag
     with running_console(site) as console:
         page.goto(console.link)
         expect(page.get_by_role("status")).to_contain_text("Reading the vaults")
-        expect(page.get_by_role("heading", level=1)).to_contain_text("be restored right now")
+        expect(page.get_by_role("heading", name="Could it be restored?")).to_be_visible()
         settle(page)
         expect(page.get_by_text("This page is stale.", exact=True)).to_be_hidden()
         page.clock.fast_forward("11:00")
@@ -229,6 +270,9 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
         application["spec"]["replicas"] = replicas
         site.run("audit", "--fail-on", "never")
     run = write_drills(site.path / "state/drkit/drills", "shop", ["worker-down"], 13, title=HOSTILE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(site.path / "state"))
+        save_record(rehearsed(datetime.now(UTC) - timedelta(days=1)).replace(cluster="shop"))
 
     name = HOSTILE.replace("/", "")
     pages: list[tuple[str, dict[str, str]]] = [
@@ -236,6 +280,8 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
             (path, {})
             for path in ("/", "/time-line", "/browse", "/browse/diff", "/drills", "/audit", "/jobs", "/runbooks")
         ),
+        ("/application", {"name": "database/shop"}),
+        ("/rehearsal", {}),
         ("/browse", {"source": "database/shop"}),
         ("/browse", {"source": "manifests", "folder": "docfast/Secret/"}),
         *(("/browse/object", {"name": f"manifests/docfast/{kind}/{name}"}) for kind in ("Secret", "ConfigMap")),
@@ -325,7 +371,8 @@ def require_every_field_is_escaped(path: Path, addresses: list[str]) -> None:
         file.write_text(json.dumps(document))
 
     for address in addresses:
-        response = client.get(address)
+        is_named_by_an_answer = address.startswith("/application")
+        response = client.get(address + quote(HOSTILE) if is_named_by_an_answer else address)
         parser = _Markup()
         parser.feed(response.text)
         assert (response.status_code, parser.found) == (200, []), address

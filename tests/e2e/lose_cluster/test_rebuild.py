@@ -89,7 +89,7 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
     take_key(owner, owner.path)
     status = owner.run_block(guide("applications").blocks[0]).out
     assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in status
-    assert re.search(r"shop \(shop.example.org\) +claim data +files", status)
+    assert re.search(r"shop +the last .* of files", status)
 
     old.run("install --directory --owner=1234 --mode=700 /mnt/photos; cat >/mnt/photos/cat.jpg", ORDERS)
     old.run("k3s kubectl apply --filename=-", GALLERY)

@@ -105,7 +105,7 @@ def test_job_is_killed_cleans_up_and_makes_the_cluster_safe(owner: Site, product
     status = owner.run("status").out
     assert status.startswith("k3s: SAFE (accepted"), status
     assert re.search(r"RTO of a full restore +\d", status)
-    assert re.search("datastore .* restored", status)
+    assert re.search("the cluster itself .* ago", status)
 
     assert "no rehearsal is due" in service.run(*JOB).out
     attempts = json.loads((owner.path / LEDGER).read_text())["attempts"]

@@ -133,7 +133,7 @@ def test_applied_file_is_isolated_and_its_broken_pod_is_named(production: Produc
 
 
 def test_ctrl_c_removes_the_servers(production: Production) -> None:
-    child = production.start("rehearse", "--k3s", NEXT_VERSION)
-    assert any(line.startswith("files server-1") for line in child.stderr or ())
+    child = production.start("rehearse", "--k3s", NEXT_VERSION, "--verbose")
+    assert any("files server-1: done" in line for line in child.stderr or ())
     child.send_signal(signal.SIGINT)
     assert wait_for_command(child).status == 130

@@ -168,8 +168,8 @@ def kill_after(wiki: LiveWiki, name: str, steps: int) -> None:
     run_once = PlanExecutor._run_once
     finished = []
 
-    def run_and_die(executor: PlanExecutor, call: StepCall) -> StepResult:
-        result = run_once(executor, call)
+    def run_and_die(executor: PlanExecutor, call: StepCall, label: str) -> StepResult:
+        result = run_once(executor, call, label)
         finished.append(call.step.id)
         if len(finished) >= steps:
             raise _Killed

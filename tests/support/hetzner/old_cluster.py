@@ -44,8 +44,8 @@ class RecordingReporter:
     notes: list[str] = field(default_factory=list)
 
     @contextmanager
-    def task(self, name: str) -> Iterator[Task]:
-        self.notes.append(name)
+    def task(self, name: str, *, step: str = "") -> Iterator[Task]:
+        self.notes.append(step or name)
         yield self
 
     def update(self, done: int, total: int | None = None) -> None:

@@ -105,10 +105,10 @@ class BeforeStep(PlainReporter):
         self._step = step
         self._action = action
 
-    def task(self, name: str) -> AbstractContextManager[Task]:  # type: ignore[override]
+    def task(self, name: str, *, step: str = "") -> AbstractContextManager[Task]:  # type: ignore[override]
         if name == self._step:
             self._action()
-        return super().task(name)
+        return super().task(name, step=step)
 
 
 def undo(wiki: LiveWiki, *names: str, reporter: PlainReporter | None = None, **options: Any) -> UndoResult:

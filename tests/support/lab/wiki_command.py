@@ -41,8 +41,8 @@ def _kill(*_: object) -> None:
 def _run_child(pod: LocalPod, killed_in: str) -> None:
     run_once = PlanExecutor._run_once
 
-    def run_step(executor: PlanExecutor, call: StepCall) -> StepResult:
-        result = run_once(executor, call)
+    def run_step(executor: PlanExecutor, call: StepCall, label: str) -> StepResult:
+        result = run_once(executor, call, label)
         if call.step.id == killed_in:
             _kill()
         return result

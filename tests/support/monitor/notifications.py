@@ -30,7 +30,7 @@ class Reporter:
     def __init__(self) -> None:
         self.warnings: list[str] = []
 
-    def task(self, name: str) -> Any:
+    def task(self, name: str, *, step: str = "") -> Any:
         raise NotImplementedError(name)
 
     def note(self, text: str) -> None:

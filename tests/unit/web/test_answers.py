@@ -18,6 +18,7 @@ from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.service.schedule.job_logs import RETAINED_LOGS, JobLogs, LogLine
 from drkit.service.schedule.job_records import StartedRun, crashed_run
 from drkit.web.mailbox import Mailbox
+from drkit.web.pages.banners import ListRunningRestores, ProbeCluster, ProbedCluster, RunningRestores
 from drkit.web.pages.browse import list_folder
 from drkit.web.pages.plan import new_table_name
 from drkit.web.pages.reports import ListRunbooks, RunbookTitles
@@ -36,6 +37,9 @@ def mailbox(tmp_path: Path) -> Mailbox:
 
 
 def render(mailbox: Mailbox) -> str:
+    mailbox.deliver(ProbeCluster(), ProbedCluster(health=None))
+    mailbox.deliver(ListRunningRestores(), RunningRestores(restores=()))
+
     view = PageView(mailbox, "shop", "../etc/passwd")
     return view.render("Runbooks", "runbooks", runbooks=view.ask(REQUEST))
 

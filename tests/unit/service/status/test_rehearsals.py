@@ -79,9 +79,9 @@ def test_failed_application_is_named_and_measures_no_rto() -> None:
 def test_application_that_was_not_judged_stands_beside_the_verdict() -> None:
     as_from_the_chart = from_document(ClusterStatus, to_document(status_after(rehearsed(NOON, ISOLATED_WIKI))))
 
-    headline, reason, *_ = render_status_text(as_from_the_chart)
+    headline, *lines = render_status_text(as_from_the_chart)
     assert headline == "docfast: SAFE (not judged: wiki)"
-    assert "needs login.example.org:443" in reason
+    assert "needs login.example.org:443" in "".join(lines)
     assert "Not judged: wiki" in render_status_html(as_from_the_chart)
 
 
