@@ -77,7 +77,7 @@ def test_status_tracks_backup_verification_recovery_key_and_vault_loss(
     assert "resolved after" in message
 
     site.run("verify", "--deep")
-    assert site.run("status", expect=24).out.splitlines()[:2] == [verdict, f"  ! {NO_KEY}"]
+    assert site.run("status", "--json", expect=24).json()["reasons"] == [NO_KEY]
     create_recovery_key(site)
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(f": SAFE {ACCEPTED}")
     status = site.run("status", "--json").json()
