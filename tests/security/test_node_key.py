@@ -2,6 +2,7 @@
 
 import json
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -9,9 +10,13 @@ from drkit.cluster.nodes.owner_keys import KEY_COMMENT
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import NodeUnreachable
 from drkit.config.loader import load_config, update_config
+from drkit.config.sections import ClusterConfig
 from drkit.setup.node_key import add_node_key
+from drkit.target.infrastructure import desired_resources
+from tests.support.hetzner.cutover import start_restore
 from tests.support.hollow.owner import public_key_of
 from tests.support.hollow.servers import HollowServer, hollow_network
+from tests.support.security.restores import project
 from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
@@ -67,3 +72,14 @@ def test_key_reaches_jump_hosts_spares_and_later_nodes(site: Site, monkeypatch: 
             log_in(site, server)
             keys = server.run(f"cat {KEYS}")
             assert (keys.count(public_key_of(site)), keys.count(KEY_COMMENT)) == (1, 1)
+
+
+def test_rebuilt_machines_admit_drkit_and_the_owner(tmp_path: Path) -> None:
+    with project(tmp_path) as api:
+        restore = start_restore(api, tmp_path, 1)
+        (own,) = desired_resources(restore.context).keys
+
+        restore.with_config(cluster=ClusterConfig(owner_keys=["ssh-ed25519 AAAA laptop", own.public_key]))
+        keys = desired_resources(restore.context).keys
+
+    assert [key.public_key for key in keys] == [own.public_key, "ssh-ed25519 AAAA"]

@@ -15,9 +15,11 @@ import pytest
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.nodes.identify import identify_node
+from drkit.cluster.nodes.owner_keys import KEY_COMMENT
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import PreflightFailed
 from drkit.config.sections import SshConfig
+from drkit.setup.vault_keys import ensure_key
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.servers import HollowServer, hollow_network
@@ -51,8 +53,12 @@ def test_rebuilt_cluster_gets_its_data_and_is_adopted(site: Site, tmp_path_facto
         install(old, owner)
         deploy_by_hand(old)
         old.run(f"for place in {STORAGE}/*_data /mnt/photos; do rm -f $place/*; echo precious >$place/orders; done")
+        own_key = ensure_key(owner.path / "node-key", KEY_COMMENT)
+        old.run("cat >>/root/.ssh/authorized_keys", own_key)
         protect(owner, blank)
 
+        # The owner's installer knows only the owner's key.
+        shutil.copytree(owner.path / ".ssh", blank.path / ".ssh")
         new = network.boot("new")
         install(new, blank)
         assert_impostors_are_refused(old, new, owner.path / ".ssh/id_ed25519", blank.path / "kubeconfig")
@@ -73,6 +79,7 @@ def test_rebuilt_cluster_gets_its_data_and_is_adopted(site: Site, tmp_path_facto
 
         done = [finding["subject"] for finding in report["adoption"] if finding["severity"] == "ok"]
         assert {"configuration", "backup", "verification"} <= set(done)
+        assert own_key in new.run("cat /root/.ssh/authorized_keys")
         assert "has its data already" in blank.run(*REFILL, expect=14).err
 
 
@@ -130,7 +137,6 @@ def protect(owner: Site, blank: Site) -> None:
     """Take a backup, and give the blank machine the recovery key."""
     (owner.path / "passphrase").write_text(PASSPHRASE)
 
-    shutil.copy(owner.path / ".ssh/id_ed25519", owner.path / "node-key")
     ssh = {"user": "root", "key": "node-key", "known_hosts": ".ssh/known_hosts"}
     config = {
         "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},

@@ -97,8 +97,8 @@ def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:
         return target_ssh_settings(Target(provider="hetzner", ssh=ssh), old)
 
     assert at_hetzner(SshConfig()) == SshConfig(user="root", port=2200, key=Path("id"), jump="bastion")
-    assert at_hetzner(SshConfig(port=2222)) == SshConfig(user="root", port=2222)
-    assert at_hetzner(SshConfig(user="ops")) == SshConfig(user="ops", port=2200)
+    assert at_hetzner(SshConfig(port=2222)) == SshConfig(user="root", port=2222, key=Path("id"))
+    assert at_hetzner(SshConfig(user="ops")) == SshConfig(user="ops", port=2200, key=Path("id"))
     assert target_ssh_settings(Target(), old) == old
     assert target_ssh_settings(Target(), SshConfig()) == SshConfig()
 
