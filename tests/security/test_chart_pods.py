@@ -182,7 +182,7 @@ def test_each_key_is_mounted_only_where_it_is_needed(tmp_path: Path, monkeypatch
     assert {
         name: {component for component, text in mounted.items() if f"{secret}\n" in text}
         for name, secret in files.items()
-        if name not in {"drkit.yaml", "known_hosts", "signing.key.pub"}
+        if name not in {"drkit.yaml", "drkit.recovery.json", "known_hosts", "signing.key.pub"}
     } == KEY_HOLDERS
 
 
