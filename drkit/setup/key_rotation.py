@@ -209,12 +209,14 @@ def _change_linked_passphrases(config: Config, name: str, old: str, new: str, re
 def _list_linked_repositories(config: Config, vault: BorgVault) -> set[str]:
     """Return those that this machine has recorded, and those that a descriptor of any cluster in the vault names."""
     descriptor_suffix = f".{archive_names.DESCRIPTOR}"
-    descriptors = [archive.name for archive in vault.archives() if archive.name.endswith(descriptor_suffix)]
+    archives = vault.archives()
+    archive_ids = {archive.archive_id for archive in archives}
+    descriptors = [archive.name for archive in archives if archive.name.endswith(descriptor_suffix)]
 
     repositories = set(written_repositories(vault, archive_names.slug(config.cluster.name)).read())
     for comment in vault.comments(descriptors).values():
         with suppress(VerificationFailed):
-            repositories |= linked_repositories(comment)
+            repositories |= linked_repositories(comment, vault.name, archive_ids)
 
     return repositories
 

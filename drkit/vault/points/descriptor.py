@@ -453,16 +453,26 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
     return _parse(Summary, {**document, "delegated": is_delegated})
 
 
-def linked_repositories(comment: str) -> set[str]:
-    """Return the names of the repositories that a summary refers to, whichever key has signed it.
+def linked_repositories(comment: str, vault: str, archive_ids: set[str]) -> set[str]:
+    """Return the names of the repositories beside one vault that a summary refers to, whichever key has signed it.
 
-    The summary is not verified, so it is only searched for well-formed names.
+    The summary is not verified, so only well-formed names count.
+
+    Args:
+        archive_ids: those in the vault. They identify it where another configuration gives it another name.
 
     Raises:
         VerificationFailed: the comment is not a summary.
     """
     body, _ = _unpack_summary(comment)
-    return set(re.findall(r'"repository":"(?P<name>[0-9a-f]{32})"', body.decode(errors="replace")))
+    try:
+        sources = Summary.model_validate(json.loads(body)).sources
+    except (ValueError, RecursionError) as error:
+        raise VerificationFailed("the summary of a recovery point is malformed") from error
+
+    in_vault = (entry for entry in sources if entry.vault == vault or entry.archive_id in archive_ids)
+    names = (entry.linked.repository for entry in in_vault if entry.linked)
+    return {name for name in names if re.fullmatch(r"[0-9a-f]{32}", name)}
 
 
 def encode_verification(point: str, record: Verification, signer: Signer) -> str:
