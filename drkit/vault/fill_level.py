@@ -17,6 +17,7 @@ import re
 import shlex
 import shutil
 from datetime import datetime, timedelta
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -172,6 +173,18 @@ class Measurement(Value):
     space: DiskSpace
 
 
+class _Rise(NamedTuple):
+    bytes_per_day: float
+    days: int
+    start: datetime
+
+    @classmethod
+    def between(cls, earlier: Measurement, later: Measurement) -> _Rise:
+        days = (later.at.date() - earlier.at.date()).days
+        growth = max(earlier.space.free - later.space.free, 0)
+        return cls(growth / days, days, earlier.at)
+
+
 class SpaceHistory(Value):
     """What this machine knows about the space of one storage."""
 
@@ -195,12 +208,25 @@ class SpaceHistory(Value):
             return math.inf
 
         start = min(earlier, key=lambda other: abs(latest.at - other.at - _TREND_PERIOD))
-        growth = start.space.free - latest.space.free
+        growth = start.space.free - latest.space.free - self._single_jump(since=start.at)
         if growth <= 0:
             return math.inf
 
         days = (latest.at - start.at) / timedelta(days=1)
         return latest.space.free * days / growth
+
+    def _single_jump(self, since: datetime) -> float:
+        """Return the bytes by which the steepest rise on record exceeds the next one, or 0 if it was before ``since``.
+
+        What has happened only once is no trend: the first backup of a volume, or the reserve for pruning.
+        """
+        rises = sorted((_Rise.between(*pair) for pair in pairwise(self.measurements)), reverse=True)
+
+        match rises:
+            case [steepest, second, *_] if steepest.start >= since:
+                return (steepest.bytes_per_day - second.bytes_per_day) * steepest.days
+            case _:
+                return 0
 
     def with_measurement(self, space: DiskSpace, now: datetime) -> SpaceHistory:
         """Return the history with a measurement that replaces those of the same day, and any dated later."""

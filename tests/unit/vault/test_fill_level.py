@@ -36,6 +36,11 @@ def test_weekly_pattern_of_retention_is_no_growth() -> None:
     assert max(warned_days(100 - 5 * (day % 7) for day in range(100))) < 7
 
 
+def test_single_jump_is_no_growth_but_a_weekly_one_is() -> None:
+    assert warned_days([900, 500, 499, 498, 497, 496, 495, 494, 493]) == []
+    assert warned_days(900 - 100 * (day // 7) for day in range(63)) == list(range(35, 63))
+
+
 def test_more_room_ends_the_warning() -> None:
     assert warned_days([50, 45, 40, 35, 900]) == [2, 3]
 
