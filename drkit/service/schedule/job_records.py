@@ -13,6 +13,7 @@ this module read the records for ``drkit status``.
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -43,6 +44,8 @@ from drkit.verify import recoverability
 
 TRANSIENT_EXIT_CODES = frozenset({VaultUnreachable.exit_code, VaultLocked.exit_code})
 """These errors are always transient. Other errors mark themselves as transient in the command's JSON output."""
+_KILLED = frozenset({-signal.SIGKILL, Interrupted.exit_code})
+"""The exit codes of a run that another process has ended. It is retried only once: it may be using up the memory."""
 _JOB_BACKOFF = Backoff(first_pause=600.0, longest_pause=3600.0)
 _MAX_RETRY_DELAY = timedelta(seconds=_JOB_BACKOFF.longest_pause)
 
@@ -70,7 +73,7 @@ class FinishedRun(StartedRun):
         exit_code: negative for a signal; None if the process could not be started, or the scheduler has crashed.
         transient: whether the error was marked as transient.
         shrinkage: the losses of data that a backup has noticed, and that the user has not accepted.
-        news: what a backup has protected for the first time.
+        news: what a backup has protected for the first time, and an application that was deleted.
     """
 
     ended: Timestamp
@@ -191,8 +194,12 @@ def mark_finished(record: JobRecord, job: ScheduledJob, result: FinishedRun) -> 
         return updated.replace(failures=failures, crashes=record.crashes + 1)  # the run stays due
 
     is_transient = result.transient or result.exit_code in TRANSIENT_EXIT_CODES
+    was_killed = result.outcome is JobOutcome.FAILED and result.exit_code in _KILLED
+    was_killed_before = record.last is not None and record.last.due == result.due and record.last.exit_code in _KILLED
+    deserves_retry = is_transient or (was_killed and not was_killed_before)
+
     retry_at = None
-    if is_transient and job.is_retryable:
+    if deserves_retry and job.is_retryable:
         retry_at = result.ended + timedelta(seconds=_JOB_BACKOFF.pause_after(failures))
 
     return updated.replace(handled_until=handled_until, failures=failures, crashes=0, retry_at=retry_at)

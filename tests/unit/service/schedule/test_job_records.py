@@ -71,6 +71,14 @@ def test_unreachable_vault_is_retried_with_backoff() -> None:
     assert state.failures == 0
 
 
+def test_killed_run_is_retried_once() -> None:
+    state = _after_run(_new_record(), JobOutcome.FAILED, -9)
+    assert state.retry_at == MONDAY + 11 * MINUTE
+
+    state = _after_run(state, JobOutcome.FAILED, -9, state.retry_at)
+    assert job_records.next_start(state) == MONDAY + DAY
+
+
 @pytest.mark.parametrize(
     ("status", "job", "retried"),
     [
@@ -79,7 +87,7 @@ def test_unreachable_vault_is_retried_with_backoff() -> None:
         (12, JOB, False),
         (3, JOB, False),
         (1, JOB, False),
-        (-9, JOB, False),
+        (-11, JOB, False),
         (10, ScheduledJob(DRILLS, DRILLS, NIGHTLY, 60.0, (), frozenset()), False),
     ],
 )
