@@ -26,7 +26,7 @@ from drkit.common.text_format import first_lines
 from drkit.common.values import Timestamp
 from drkit.interfaces.linked_source import RepositoryShare
 from drkit.vault.base import Vault
-from drkit.vault.local_state import acquire_vault_lock, written_repositories
+from drkit.vault.local_state import acquire_vault_lock, forget_linked, record_path, written_repositories
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 from drkit.vault.points.missing_archives import MISSING, MissingArchive, recorded_archives
@@ -142,10 +142,36 @@ def _require_no_transfers(site: Site) -> None:
         pass
 
 
+def _released_archives(vault: Vault, cluster: str) -> StateFile[dict[str, set[str]]]:
+    return StateFile(record_path(vault, cluster, "released"), dict[str, set[str]], default={}, disposable=True)
+
+
+def release_linked(site: Site, points: Sequence[Point], removed: Mapping[str, Collection[str]]) -> None:
+    """Record the linked archives of the points that are about to be removed. The arguments are as for ``prune_linked``.
+
+    If the prune is killed or skips a repository, the next one finds no point that names these archives.
+    """
+    for name, point_ids in removed.items():
+        vault = site.vaults[name]
+
+        written = written_repositories(vault, site.slug)
+        named = {repository: entries[0].name for repository, entries in entries_by_repository(points, name).items()}
+        written.write(written.read() | named)
+
+        record = _released_archives(vault, site.slug)
+        released = record.read()
+        entries = (entry for point in points if point.id in point_ids for entry in point.entries_in(name))
+        for linked in _archives(entries):
+            released.setdefault(linked.repository, set()).add(linked.archive)
+        record.write(released)
+
+
 def prune_linked(
     site: Site, points: Sequence[Point], removed: dict[str, list[str]], now: datetime, reporter: Reporter
 ) -> dict[str, list[int | None]]:
     """Delete the linked archives that none of the remaining points needs, and compact their repositories.
+
+    The repository of a volume that no point has any more is deleted once it is empty. Call ``release_linked`` first.
 
     Args:
         points: all points, including the removed ones.
@@ -182,41 +208,69 @@ def _prune_beside_vault(
     site: Site, name: str, points: Sequence[Point], removed: Collection[str], now: datetime, reporter: Reporter
 ) -> _PrunedRepositories:
     vault = site.vaults[name]
-    before = entries_by_repository(points, name)
     after = entries_by_repository((point for point in points if point.id not in removed), name)
 
-    # Record all repositories first. If one is skipped now, no point may name it the next time.
-    record = written_repositories(vault, site.slug)
-    sources = record.read() | {repository: entries[0].name for repository, entries in before.items()}
-    record.write(sources)
+    sources = written_repositories(vault, site.slug).read()
+    record = _released_archives(vault, site.slug)
+    unfinished = record.read()
 
     accepted = recorded_archives(vault, site.slug).read().accepted
     failures: list[DrkitError] = []
     freed = []
     for repository, source in sources.items():
         kept = _archives(after.get(repository, ()))
-        released = _archives(before.get(repository, ())) - kept
+        released = unfinished.get(repository, set()) - {linked.archive for linked in kept}
         needed = {archive for archive in kept if not is_accepted_loss(archive, accepted)}
 
         try:
             _require_no_transfers(site)
-            freed.append(_prune_repository(vault.linked(repository), source, needed, released, now, reporter))
+            freed_bytes = _prune_repository(vault.linked(repository), source, needed, released, now, reporter)
+            freed.append(freed_bytes)
+            unfinished.pop(repository, None)
+
+            may_delete = freed_bytes is not None
+            if may_delete and not kept:
+                _remove_if_empty(site, vault, repository, reporter)
         except VaultLocked:
             reporter.note(f"{source}: its repository is in use, and is pruned the next time")
         except NoRepository as error:
             if needed:
                 failures.append(error)
+            elif not kept:
+                _forget_repository(site, vault, repository)
         except DrkitError as error:
             failures.append(error)
 
+    record.write({repository: names for repository, names in unfinished.items() if repository in sources})
     return _PrunedRepositories(freed, failures)
+
+
+def _remove_if_empty(site: Site, vault: Vault, name: str, reporter: Reporter) -> None:
+    repository = vault.linked(name)
+
+    with acquire_vault_lock(repository, "drkit prune", 0, reporter):
+        _require_no_transfers(site)
+        if not repository.archives():
+            _log.info("deleting the repository %s: it is empty, and no point names it", name)
+            repository.destroy()
+            _forget_repository(site, vault, name)
+
+
+def _forget_repository(site: Site, vault: Vault, name: str) -> None:
+    forget_linked(vault.linked(name))
+
+    shares = last_shares(site.config.cluster.name)
+    shares.write({other: at for other, at in shares.read().items() if other != name})
+
+    record = written_repositories(vault, site.slug)
+    record.write({other: source for other, source in record.read().items() if other != name})
 
 
 def _prune_repository(
     repository: Vault,
     source: str,
     needed: Collection[LinkedArchive],
-    released: Collection[LinkedArchive],
+    released: Collection[str],
     now: datetime,
     reporter: Reporter,
 ) -> int | None:
@@ -227,7 +281,7 @@ def _prune_repository(
         expired = expired_archives(
             present,
             needed=[linked.archive for linked in needed],
-            released=[linked.archive for linked in released],
+            released=list(released),
             now=now,
         )
         if expired:

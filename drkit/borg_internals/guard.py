@@ -33,7 +33,7 @@ RESTORE_VARIABLE = "DRKIT_IS_RESTORE"
 """Is set if Borg runs for a restore."""
 
 DESTROY_OPTION = "--force"
-"""drkit gives it to ``borg delete`` only to delete the reserve, a repository that makes room on a full disk."""
+"""drkit gives it to ``borg delete`` only to delete an empty repository, or the reserve that makes room on a disk."""
 
 FIND_ARCHIVES = "find-archives"
 KEY_SLOTS = "key-slots"

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from pydantic import computed_field
 
-from drkit.backup.linked_repositories import prune_linked, require_linked_archives
+from drkit.backup.linked_repositories import prune_linked, release_linked, require_linked_archives
 from drkit.backup.prepare_vaults import orphaned_archives
 from drkit.common.clock import Clock
 from drkit.common.errors import PreflightFailed
@@ -115,11 +115,13 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
     with working_space(site, clock, reporter) as space:
         with site.lock_vaults(site.vaults, "drkit prune", reporter):
             decision = _decide(site, clock, reporter, update_state=True)
+            removed = {name: result.removed for name, result in decision.points.items()}
+            release_linked(site, decision.survey.catalog.points, removed)
+
             space.make_room()
             freed = _prune_vaults(site, decision, reporter)
 
         # Each linked repository has a lock of its own.
-        removed = {name: result.removed for name, result in decision.points.items()}
         freed_linked = prune_linked(site, decision.survey.catalog.points, removed, decision.now, reporter)
 
     results = {
@@ -149,13 +151,16 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
             now = clock.now()
             _require_safe_to_drop(site, point, points, now, reporter)
 
+            removed = {vault: [point_id] for vault in site.vaults}
+            release_linked(site, points, removed)
+
             space.make_room()
             listed = {other.id for other in points}
             for vault in site.vaults:
                 if vault in point.vaults or point.entries_in(vault):
                     _remove_points(site, survey, vault, [point_id], listed, now, reporter)
 
-        prune_linked(site, points, {vault: [point_id] for vault in site.vaults}, now, reporter)
+        prune_linked(site, points, removed, now, reporter)
 
     return point_id
 

@@ -54,7 +54,7 @@ class WorkingSpace:
                 reserve = self._reserve(storage)
                 if reserve and space.free < reserve_bytes(space):
                     with self._reporter.task(f"vault {storage.label}: {space}; releasing the reserve"):
-                        reserve.release()
+                        reserve.destroy()
 
     def settle(self, now: datetime) -> None:
         """Refill the reserves before backups take their space, and record the fill levels."""

@@ -180,6 +180,10 @@ class Vault(Protocol):
         """Free the space of deleted archives, and return the freed bytes; None if the access is append-only."""
         ...
 
+    def destroy(self) -> None:
+        """Delete the repository if it exists, without waiting for its lock. The access must not be append-only."""
+        ...
+
     def check(self) -> None:
         """Read the whole repository and every archive's metadata.
 

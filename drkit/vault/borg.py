@@ -24,7 +24,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -471,6 +471,10 @@ class BorgVault:
     def compact(self) -> int | None:
         result = self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
         return borg_command.parse_freed_bytes(result.stderr)
+
+    def destroy(self) -> None:
+        with suppress(errors.NoRepository):
+            self._write(borg_command.destroy(self.repository))
 
     def check(self) -> None:
         """Run ``borg check``. Any failure without a more specific cause counts as damage."""

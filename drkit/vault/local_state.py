@@ -73,6 +73,14 @@ def written_repositories(vault: Vault, cluster: str) -> StateFile[dict[str, str]
     return StateFile(record_path(vault, cluster, "linked"), dict[str, str], default={})
 
 
+def forget_linked(repository: Vault) -> None:
+    """Remove this machine's records and caches of a linked repository that no longer exists."""
+    shutil.rmtree(borg_cache_dir(repository.identity), ignore_errors=True)
+
+    for record in (state.state_dir() / "vaults").glob(f"{repository.identity}.*"):
+        record.unlink()
+
+
 def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:
     """Return the error for a repository that disappeared after this machine used it."""
     return NoRepository(

@@ -10,7 +10,6 @@ The name of each archive in it starts with its size in bytes.
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
 from dataclasses import replace
 
 from drkit.common.errors import NoRepository
@@ -55,11 +54,6 @@ class Reserve(BorgVault):
 
         # It gets a new id each time that it is recreated.
         self.paths = replace(self.paths, id_file=None)
-
-    def release(self) -> None:
-        """Delete the reserve if it exists."""
-        with suppress(NoRepository):
-            self._write(borg_command.destroy(self.repository))
 
     def missing_bytes(self, space: DiskSpace) -> int:
         """Return how much should be added, as far as it fits into the free space."""

@@ -14,6 +14,7 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
+from drkit.common.values import Ref
 from drkit.prune.run import PruneReport, prune
 from drkit.service.status.assess import assess_status
 from drkit.service.status.gather import gather_facts
@@ -24,7 +25,7 @@ from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.clocks import ManualClock
 from tests.support.vault.retention import only_periods
 from tests.support.vault.storage_box import sftp, ssh
-from tests.support.volume_site import VolumeSite
+from tests.support.volume_site import NAME, VOLUMES, VolumeSite
 
 pytestmark = pytest.mark.slow
 
@@ -97,6 +98,26 @@ def test_full_storage_box_is_pruned(site: VolumeSite, box: LoopbackStorageBox) -
 
     status = assess_status(gather_facts(site.site, SystemClock(), PlainReporter()))
     assert f"! the storage of vault cluster is nearly full: {storage.after}" in "".join(render_status_text(status))
+
+
+def test_repository_without_a_point_is_deleted_and_can_come_back(site: VolumeSite) -> None:
+    (site.root / "file").write_text("content")
+    site.back_up(ManualClock(datetime.now(UTC) - timedelta(days=200)))
+    repository = site.repository
+
+    site.configure({"keep": only_periods(daily=1, weekly=0).model_dump()}, shrinkage={"ignore": ["*"]})
+    site.cluster.claim["metadata"]["name"] = "other"
+    site.cluster.api.objects[VOLUMES.path][0]["spec"]["claimRef"]["name"] = "other"
+    site.back_up(claim=Ref(NAME.namespace, "other"))
+    run_prune(site)
+
+    assert not Path(repository.repository.url).exists()
+    assert not repository.paths.cache.exists()
+
+    site.cluster.claim["metadata"]["name"] = NAME.name
+    site.cluster.bind()
+    site.back_up()
+    assert (site.extract() / "file").read_text() == "content"
 
 
 def test_keys_for_space_reach_no_other_file(site: VolumeSite, box: LoopbackStorageBox) -> None:

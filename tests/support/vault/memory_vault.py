@@ -132,6 +132,9 @@ class MemoryVault:
         self._repository()
         return 0
 
+    def destroy(self) -> None:
+        self._entries = None
+
     def check(self) -> None:
         for name, entry in self._repository().items():
             if hashlib.sha256(entry.content).hexdigest() != entry.sha256:
