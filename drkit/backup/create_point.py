@@ -81,6 +81,8 @@ class BackupOutcome:
     unsealed: Mapping[str, DrkitError] = field(default_factory=dict)
     shrinkage: tuple[Finding, ...] = ()
     """Losses that the user has not accepted, found by this run or by earlier ones."""
+    news: tuple[Finding, ...] = ()
+    """One message if an application was deleted."""
 
     @property
     def complete(self) -> bool:
@@ -449,7 +451,7 @@ class _NewPoint:
             self._seal_in(name, review.descriptor, seal)
 
         unsealed = sealing.seal_vaults(used_vaults, seal_vault, self._reporter)
-        return BackupOutcome(review.descriptor, unsealed, review.shrinkage)
+        return BackupOutcome(review.descriptor, unsealed, review.shrinkage, review.news)
 
     def _review_and_sign(
         self, draft: Descriptor, signer: Signer, used_vaults: Mapping[str, PreparedVault]

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import NamedTuple
 
+from drkit.backup.deleted_application import sort_losses
 from drkit.backup.shrinkage import detect_shrinkage, is_shrinkage_ignored, shrinkage_findings, unaccepted_losses
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
@@ -47,6 +48,7 @@ class PointReview:
 
     descriptor: Descriptor
     shrinkage: tuple[Finding, ...] = ()
+    news: tuple[Finding, ...] = ()
 
 
 class _Backup(NamedTuple):
@@ -66,19 +68,22 @@ def review_point(
     if descriptor.before_undo:
         return PointReview(descriptor=descriptor)
 
-    losses: list[Shrinkage] = []
+    shrunk: list[Shrinkage] = []
+    removed: list[Shrinkage] = []
     earlier: list[Point] = []
     for vault in vaults:
         history = _VaultHistory(config, descriptor, vault, reporter)
         points = () if vault.name in empty else history.points()
-        losses += history.shrunk_sources(points)
-        losses += history.removed_sources(points)
+        shrunk += history.shrunk_sources(points)
+        removed += history.removed_sources(points)
         earlier += points
 
+    losses, news = sort_losses(config, shrunk, removed)
     new_losses = [(descriptor.id, loss) for loss in losses]
     return PointReview(
-        descriptor=descriptor.replace(shrinkage=tuple(losses), follows=_points_dated_later(descriptor, earlier)),
+        descriptor=descriptor.replace(shrinkage=losses, follows=_points_dated_later(descriptor, earlier)),
         shrinkage=shrinkage_findings(new_losses + unaccepted_losses(earlier)),
+        news=news,
     )
 
 

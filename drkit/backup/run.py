@@ -74,7 +74,7 @@ class BackupReport(Value):
     """The error of each vault in which the point could not be sealed."""
     shrinkage: tuple[Finding, ...] = ()
     news: tuple[Finding, ...] = ()
-    """One message if the point has the first backup of a volume or a database."""
+    """One message if the point has the first backup of a volume or a database, and one for a deleted application."""
     point: PublicDescriptor | None = None
     continuous: dict[str, StreamBackup] = {}
     """The outcome of continuous archiving, by database server."""
@@ -216,7 +216,7 @@ def _back_up_sources(
     vault_sizes = recorded_sizes(site.vaults.values())
     record_event(cluster, backup_event(point.created, point.sources, vault_sizes))
 
-    return _build_report(outcome).replace(news=announce_new_sources(cluster, point))
+    return _build_report(outcome).replace(news=(*outcome.news, *announce_new_sources(cluster, point)))
 
 
 def _back_up_streams(site: Site, request: BackupRequest, reporter: Reporter) -> dict[str, StreamBackup]:

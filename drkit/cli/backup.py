@@ -171,7 +171,8 @@ def _print_report(report: BackupReport, cluster: str) -> None:
     if report.point.keep_until is not None:
         print_line(f"kept at least until {format_timestamp(report.point.keep_until)}")
 
-    for finding in report.shrinkage:
+    deleted_applications = [finding for finding in report.news if finding.hint]  # a new source needs no hint
+    for finding in (*report.shrinkage, *deleted_applications):
         print_line(f"warning: {finding.message}\nhint: {finding.hint}")
 
     if defects:

@@ -168,9 +168,9 @@ def notify(
 ) -> None:
     """Send notifications about new and resolved problems.
 
-    Run this from cron if you do not use drkit's scheduler. A problem is reported when it appears, daily while it lasts,
-    and when it is resolved. An unreachable vault counts as a problem, not as an error. Recipients are configured under
-    `notify` in drkit.yaml.
+    Run this from cron if you do not use drkit's scheduler. A problem is reported when it appears, weekly while it
+    lasts, and when it is resolved. An unreachable vault counts as a problem, not as an error. Recipients are configured
+    under `notify` in drkit.yaml.
     """
     from drkit.common.clock import SystemClock
     from drkit.service.monitor.notifier import Notifier

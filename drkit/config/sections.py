@@ -394,8 +394,8 @@ class NotifyConfig(Model):
     urls: list[Secret] = []
     """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
     events: list[Literal["failure", "recovery", "missed", "new"]] = ["failure", "recovery", "missed", "new"]
-    """The events to report: a failure, the recovery from one, a missed run, and the first backup of something new."""
-    remind: Seconds = 86400.0
+    """The events to report: a failure, the recovery from one, a missed run, and a new or deleted application."""
+    remind: Seconds = 7 * 86400.0
     """The interval between reminders of an ongoing failure."""
     ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}
     """URLs of dead man's switches such as healthchecks.io, by job name or job kind."""

@@ -31,7 +31,7 @@ class CommandOutput(Value):
     shrinkage: tuple[Finding, ...] = ()
     """The losses that a backup has noticed, and that the user has not accepted."""
     news: tuple[Finding, ...] = ()
-    """What a backup has protected for the first time."""
+    """What a backup has protected for the first time, and an application that was deleted."""
 
     @property
     def is_transient_failure(self) -> bool:

@@ -63,6 +63,7 @@ class SourceStatus(Value):
         size: the bytes read for that backup, of which ``added`` were new to the vault.
         seconds: the duration of that backup, if known.
         recovery_points: the number of points with a complete backup.
+        oldest_backup: when the oldest point that has the source was made.
         removed: whether the source no longer exists.
     """
 
@@ -78,6 +79,7 @@ class SourceStatus(Value):
     added: int = 0
     seconds: float | None = None
     recovery_points: int = 0
+    oldest_backup: Timestamp | None = Field(default=None, exclude=True)
     removed: bool = False
 
     @property
@@ -229,6 +231,7 @@ def _source_status(name: str, points: Sequence[Point], now: datetime, configured
         added=entry.added,
         seconds=_duration(entry),
         recovery_points=sum(source.ok for _, source in backups),
+        oldest_backup=min(point.created for point, _ in backups),
         removed=selection.is_removed(entry, points, configured),
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from drkit.vault.points import accepted_losses, signing
 from tests.support.builders import signer
 from tests.support.http_sink import sink
+from tests.support.kube.api_server import NAMESPACES, memory_api
+from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.runbooks import ALERTS, pages
 from tests.support.security.simulation import Simulation, rows
 from tests.support.site import Site
@@ -79,6 +82,35 @@ def test_ordinary_changes_are_not_reported(simulation: Simulation, change: str) 
     before, after = HARMLESS[change]
     simulation.backup(before)
     assert simulation.backup(after).shrinkage == ()
+
+
+@pytest.mark.parametrize(
+    ("emptied", "api_status", "is_news"),
+    [(["blog"], 0, True), (["shop"], 0, False), (["blog", "wiki"], 0, False), (["blog"], 403, False)],
+)
+def test_only_one_deleted_namespace_needs_no_acceptance(
+    simulation: Simulation, tmp_path: Path, emptied: list[str], api_status: int, *, is_news: bool
+) -> None:
+    volumes = {f"volumes/{namespace}/data": {"files": 5} for namespace in emptied}
+    good = simulation.backup({"topology": {}, **volumes, **_objects({"core/services": 1})}).descriptor.id
+    after = {"topology": {}, **_objects({})}
+
+    with memory_api() as api:
+        api.add(NAMESPACES, {"metadata": {"name": "shop"}})
+        if api_status:
+            api.fail("namespaces", status=api_status)
+
+        cluster = simulation.config.cluster.model_copy(update={"kubeconfig": kubeconfig(tmp_path, api.url)})
+        simulation.config = simulation.config.model_copy(update={"cluster": cluster})
+        outcome = simulation.backup(after)
+
+    assert bool(outcome.news) is is_news
+    assert bool(outcome.shrinkage) is not is_news
+
+    for _ in range(12):
+        simulation.clock.advance(days=13)
+        simulation.nights(after, 1)
+    assert good in simulation.ids()
 
 
 def test_good_point_outlives_retention_until_the_loss_is_accepted(simulation: Simulation) -> None:

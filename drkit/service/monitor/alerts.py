@@ -7,6 +7,9 @@ Keys look like ``job/prune``, ``job/prune/missed`` or ``shrinkage/databases/POIN
 that a backup has noticed, and that the user has not accepted. *News* of a first backup is sent like an alert, but only
 once.
 
+An *outage* of the vaults' storage fails every job, but is one problem. Its first alert is sent. The others join it
+silently, and the all-clear is sent when the last of them is resolved.
+
 Nothing here sends or stores anything. The notifier calls ``alerts_from_event`` or ``alerts_from_status``, then
 ``select_changes`` and ``compose_notification``, and after the delivery ``record_sent``.
 """
@@ -14,26 +17,28 @@ Nothing here sends or stores anything. The notifier calls ``alerts_from_event`` 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
 from drkit.backup.new_sources import NEWS
 from drkit.backup.shrinkage import SHRINKAGE_KEY_PREFIX
-from drkit.common.errors import EXIT_CODES
+from drkit.common.errors import EXIT_CODES, VaultUnreachable
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask
 from drkit.common.text_format import count_shown, format_age, printable
 from drkit.common.values import Timestamp
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
-from drkit.service.status.model import OVERDUE, VAULTS_BUSY, ClusterStatus
+from drkit.service.status.model import NO_VAULT_READABLE, OVERDUE, VAULTS_BUSY, ClusterStatus
 
 NotificationKind = Literal["failure", "recovery", "missed", "new"]
 _MAX_LINES = 10
 _MAX_LINE_LENGTH = 300
 _REMINDER_TOLERANCE = 0.98
-"""A nightly job that fails a few minutes earlier than the night before still triggers the daily reminder."""
+"""A nightly job that fails a few minutes earlier than the last time still triggers the reminder."""
+_OUTAGE = "outage"
+"""The code of an alert that is part of an outage."""
 
 _SHOW_SCHEDULE = "drkit schedule show"
 _HINTS = {
@@ -59,6 +64,8 @@ class SentAlert:
     text: str
     since: Timestamp
     at: Timestamp
+    _: KW_ONLY
+    is_outage: bool = False
 
 
 SentAlerts = dict[str, SentAlert]
@@ -80,7 +87,9 @@ class AlertChanges:
     reminders: tuple[Finding, ...] = ()
     resolved: Mapping[str, SentAlert] = field(default_factory=dict)
     resolved_silently: frozenset[str] = frozenset()
-    """Keys of alerts that are resolved while recovery notifications are disabled."""
+    """Keys of alerts that are resolved while their outage lasts, or while recovery notifications are disabled."""
+    joined: Mapping[str, SentAlert] = field(default_factory=dict)
+    """For each alert that becomes part of an outage, the message that the user already has about that."""
 
     def __bool__(self) -> bool:
         return bool(self.new or self.reminders or self.resolved)
@@ -109,23 +118,41 @@ def select_changes(
         remind_after: seconds between reminders.
     """
     latest_by_key = {alert.subject: alert for alert in alerts}
+    outage = next((alert for alert in sent.values() if alert.is_outage), None)
 
     new = []
     reminders = []
+    joined = {}
     for alert in latest_by_key.values():
         if _kind(alert) not in enabled_kinds:
             continue
 
         previous = sent.get(alert.subject)
-        if previous is None:
+        was_outage = previous is not None and previous.is_outage
+        is_outage = alert.code == _OUTAGE
+
+        if is_outage and not was_outage and (known := outage or previous):
+            joined[alert.subject] = replace(known, is_outage=True)
+        elif previous is None or (was_outage and not is_outage):
             new.append(alert)
         elif _seconds_since(previous.at, now) >= remind_after * _REMINDER_TOLERANCE:
             reminders.append(alert)
 
     resolved = {key: sent[key] for key in resolved_keys if key in sent}
-    if "recovery" not in enabled_kinds:
-        return AlertChanges(tuple(new), tuple(reminders), resolved_silently=frozenset(resolved))
-    return AlertChanges(tuple(new), tuple(reminders), resolved)
+    announced = _select_all_clears(resolved, sent | joined) if "recovery" in enabled_kinds else {}
+    return AlertChanges(tuple(new), tuple(reminders), announced, frozenset(resolved.keys() - announced), joined)
+
+
+def _select_all_clears(resolved: SentAlerts, sent: SentAlerts) -> SentAlerts:
+    """Return the resolved alerts, but of an outage only one, and only if none of its alerts remains."""
+    announced = {key: alert for key, alert in resolved.items() if not alert.is_outage}
+
+    outage_keys = [key for key, alert in sent.items() if alert.is_outage]
+    if outage_keys and all(key in resolved for key in outage_keys):
+        first = outage_keys[0]
+        announced[first] = resolved[first]
+
+    return announced
 
 
 def _kind(alert: Finding) -> NotificationKind:
@@ -146,12 +173,15 @@ def _seconds_since(moment: datetime, now: datetime) -> float:
 def record_sent(sent: SentAlerts, changes: AlertChanges, now: datetime) -> SentAlerts:
     """Return the reported alerts as they are after the changes have been sent."""
     ended = {*changes.resolved, *changes.resolved_silently}
-    updated = {key: alert for key, alert in sent.items() if key not in ended}
+    updated = {key: alert for key, alert in {**sent, **changes.joined}.items() if key not in ended}
+
+    if any(alert.code == _OUTAGE for alert in changes.reminders):
+        updated |= {key: replace(alert, at=now) for key, alert in updated.items() if alert.is_outage}
 
     for alert in _problems((*changes.new, *changes.reminders)):
         previous = sent.get(alert.subject)
         since = previous.since if previous else now
-        updated[alert.subject] = SentAlert(text=sanitize_line(alert.message), since=since, at=now)
+        updated[alert.subject] = SentAlert(sanitize_line(alert.message), since, at=now, is_outage=alert.code == _OUTAGE)
 
     return updated
 
@@ -219,9 +249,19 @@ def sanitize_line(text: str) -> str:
     return line if len(line) <= _MAX_LINE_LENGTH else f"{line[: _MAX_LINE_LENGTH - 1]}…"
 
 
-def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> Observation:
-    """Return an event's alerts and the keys that it resolves. ``reported`` holds the keys of open alerts."""
+def alerts_from_event(event: JobEvent, reported: SentAlerts, *, has_one_storage: bool) -> Observation:
+    """Return an event's alerts, and which of the ``reported`` ones it resolves.
+
+    Args:
+        has_one_storage: whether all vaults are on one host. Otherwise the outage of one could hide that of another.
+    """
     active, resolved_keys = _job_alerts(event)
+
+    if has_one_storage and event.transient and event.exit_code == VaultUnreachable.exit_code:
+        active = [alert.replace(code=_OUTAGE) for alert in active]
+    if _outage_keys(reported).intersection(resolved_keys):
+        resolved_keys.append(NO_VAULT_READABLE)  # the next status may be a day away
+
     active += (*event.shrinkage, *event.news)
 
     # A successful backup reports every shrinkage that is still open. But the job backup/GROUP has seen only the vaults
@@ -233,6 +273,10 @@ def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> Observat
         resolved_keys += [key for key in reported if key.startswith(prefix) and key not in still_open]
 
     return Observation(active, resolved_keys)
+
+
+def _outage_keys(reported: SentAlerts) -> set[str]:
+    return {key for key, alert in reported.items() if alert.is_outage}
 
 
 def _job_alerts(event: JobEvent) -> Observation:
@@ -251,7 +295,7 @@ def _job_alerts(event: JobEvent) -> Observation:
         alert = Finding(code=OVERDUE, subject=missed_key, message=f"the job {event.job} missed {runs}", hint=hint)
     else:
         failure = f"the job {event.job} failed"
-        if event.exit_code is not None:
+        if event.exit_code is not None and event.exit_code >= 0:  # the summary names a signal
             failure += f" ({event.exit_code}: {EXIT_CODES.get(event.exit_code, 'ended')})"
         hint = _HINTS.get(event.kind, _SHOW_SCHEDULE)
         alert = Finding(subject=failing_key, message=f"{failure}: {event.summary}", hint=hint)
@@ -259,7 +303,7 @@ def _job_alerts(event: JobEvent) -> Observation:
     return Observation(active=[alert], resolved_keys=[])
 
 
-def alerts_from_status(status: ClusterStatus, reported: Iterable[str]) -> Observation:
+def alerts_from_status(status: ClusterStatus, reported: SentAlerts) -> Observation:
     """Return the alerts of a status, and which of the ``reported`` keys it resolves."""
     # Vaults that are only locked by another process are no reason for an alert.
     active = [finding for finding in status.findings if finding.is_failure and finding.subject != VAULTS_BUSY]
@@ -268,7 +312,21 @@ def alerts_from_status(status: ClusterStatus, reported: Iterable[str]) -> Observ
     active_keys = {alert.subject for alert in active}
 
     resolved_keys = [key for key in reported if key not in active_keys and _was_checked(key, status)]
-    return Observation(active, resolved_keys)
+    return Observation(list(_attribute_to_outage(active, reported)), resolved_keys)
+
+
+def _attribute_to_outage(alerts: Sequence[Finding], reported: SentAlerts) -> Iterator[Finding]:
+    outage_keys = _outage_keys(reported)
+    has_waiting_jobs = any(alert.subject in outage_keys for alert in alerts)
+
+    for alert in alerts:
+        # The storage may just have come back. The jobs then catch up within an hour, and that ends the outage.
+        is_backlog = has_waiting_jobs and alert.code == OVERDUE and not alert.subject.startswith("job/")
+
+        if alert.subject == NO_VAULT_READABLE or alert.subject in outage_keys:
+            yield alert.replace(code=_OUTAGE)
+        elif not is_backlog:
+            yield alert
 
 
 def _was_checked(key: str, status: ClusterStatus) -> bool:

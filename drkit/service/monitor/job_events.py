@@ -74,11 +74,12 @@ class JobEvent(Value):
         ended: for ``MISSED``, when it was noticed.
         exit_code: see ``drkit.common.errors.EXIT_CODES``; negative for a signal.
         summary: one line without secrets.
+        transient: whether the error may end by itself.
         failures: the number of consecutive failures, including this run.
         missed: for ``MISSED``, the number of runs that did not start.
         last_success: the end of the last successful run, which may be this one.
         shrinkage: the losses of data that a backup has noticed, and that the user has not accepted.
-        news: what a backup has protected for the first time.
+        news: what a backup has protected for the first time, and an application that was deleted.
     """
 
     cluster: str
@@ -93,6 +94,7 @@ class JobEvent(Value):
     ended: Timestamp
     exit_code: int | None
     summary: str
+    transient: bool = False
     failures: int = 0
     missed: int = 0
     last_success: Timestamp | None = None

@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from drkit.common import process, state
 from drkit.common.clock import Clock
@@ -122,8 +123,11 @@ class Notifier:
         if event.change in _PING_SIGNALS:
             self._ping(event.job, event.kind, _PING_SIGNALS[event.change], sanitize_line(event.summary))
 
+        hosts = {urlsplit(vault.url).hostname for vault in self._config.vaults.values()}
+        observe = partial(alerts.alerts_from_event, event, has_one_storage=len(hosts) == 1)
+
         try:
-            self._send_changes(partial(alerts.alerts_from_event, event), queue_on_failure=True)
+            self._send_changes(observe, queue_on_failure=True)
             self._retest()
         except DrkitError as error:
             self._reporter.warn(error.message)
@@ -138,20 +142,20 @@ class Notifier:
         if name not in self._ping_urls:
             return
 
-        # The success of one backup must not clear the alarm for another that has the same switch.
-        is_shared = name == BACKUP and job != BACKUP
-        if is_shared and signal == "success":
-            problems = find_hidden_problems(self._config, job, self._clock.now())
-            if problems:
-                _log.info("pinging a failure after %s: another backup job fails or is overdue", job)
-                signal = "fail"
-                body = "; ".join(problems)
-
         with ExitStack() as stack:
-            if signal == "fail":
-                # A failure is sent even without the lock, and during a shutdown.
+            if signal != "start":
+                # A result is sent even without the lock, and during a shutdown.
                 with suppress(DrkitError, OSError), process.cleaning_up():
                     stack.enter_context(self._lock_switches())
+
+            # The success of one backup must not clear the alarm for another that has the same switch.
+            is_shared = name == BACKUP and job != BACKUP
+            if is_shared and signal == "success":
+                problems = find_hidden_problems(self._config, job, self._clock.now())
+                if problems:
+                    _log.info("pinging a failure after %s: another backup job fails or is overdue", job)
+                    signal = "fail"
+                    body = "; ".join(problems)
 
             if error := self._send_ping(name, signal, body):
                 self._reporter.warn(error)
@@ -177,7 +181,7 @@ class Notifier:
         return problems
 
     def _lock_switches(self) -> AbstractContextManager[None]:
-        """Keep a heartbeat that was decided before a job's failure from arriving after it."""
+        """Keep a ping that was decided before another job's result from arriving after it."""
         return state.exclusive_lock(
             f"ping-{slug(self._cluster)}",
             "a ping",
@@ -309,7 +313,7 @@ class Notifier:
             delete_undelivered(queued)
             raise DeliveryFailed("no service accepted the notification; the next run retries", "drkit notify --test")
 
-        if changes or changes.resolved_silently:
+        if changes or changes.resolved_silently or changes.joined:
             self._state_file.write(record_sent(first_seen | sent, changes, now))
         delete_undelivered(queued)
         return notification

@@ -363,6 +363,7 @@ def finished_event(
         ended=result.ended,
         exit_code=result.exit_code,
         summary=result.summary,
+        transient=result.transient,
         failures=after.failures,
         last_success=after.last_success,
         shrinkage=result.shrinkage,

@@ -40,6 +40,8 @@ ACCEPTED = "accepted"
 """The codes of a risk that the user may accept, and of the note that it then becomes."""
 NO_REHEARSAL = "no-rehearsal"
 """The name under which the user accepts the note with the code ``NOT_REHEARSED``."""
+NO_VAULT_READABLE = "vaults"
+"""The subject of the finding that every vault is unreachable."""
 VAULTS_BUSY = "vaults-in-use"
 """The subject of the transient finding about locked vaults. It rules out ``safe`` but sends no notification."""
 

@@ -15,7 +15,7 @@ from drkit.providers.hetzner import storage_box
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.facts import StatusFacts, VaultFacts
 from drkit.service.status.findings import loss, note, risk
-from drkit.service.status.model import VAULTS_BUSY
+from drkit.service.status.model import NO_VAULT_READABLE, VAULTS_BUSY
 from drkit.service.status.space import MAKE_ROOM_HINT
 from drkit.vault.points.catalog import Catalog, VaultListings
 from drkit.vault.points.descriptor import Descriptor
@@ -103,8 +103,8 @@ def _no_vault_is_readable(facts: StatusFacts) -> Finding:
     message = f"no vault can be read: {errors}"
 
     if facts.usable_copy:
-        return risk("vaults", message, "drkit check")
-    return loss("vaults", message, "drkit check")
+        return risk(NO_VAULT_READABLE, message, "drkit check")
+    return loss(NO_VAULT_READABLE, message, "drkit check")
 
 
 def _no_vault_has_points(facts: StatusFacts) -> Finding:

@@ -16,7 +16,7 @@ from drkit.config.model import Config
 from drkit.interfaces.trial_restore import READ_NOT_RESTORED
 from drkit.service.monitor.job_events import VERIFY_DEEP
 from drkit.service.status.facts import PointFacts, StatusFacts, VaultFacts
-from drkit.service.status.findings import risk
+from drkit.service.status.findings import note, risk
 from drkit.service.status.model import ACCEPTABLE, OVERDUE, AssessedSource, LastVerification
 from drkit.service.status.rehearsals import rebuilt_sources
 from drkit.vault.points.descriptor import RESTORED
@@ -116,9 +116,18 @@ def _check_age(facts: StatusFacts, sources: Iterable[AssessedSource]) -> Iterato
         yield risk(_DEEP_SUBJECT, message, _DEEP_COMMAND, code=OVERDUE)
         return
 
+    will_be_verified = any(job.kind == VERIFY_DEEP and not job.failing for job in facts.jobs)
+
     for source in sources:
-        has_backup = source.age is not None
-        if has_backup and not source.removed:
+        if source.oldest_backup is None or source.removed:
+            continue
+
+        # A new source waits no longer for its first test than the new data of any other source does.
+        is_new = source.read_at is None and source.oldest_backup > last.at
+        if is_new and will_be_verified:
+            message = f"{source.source} is new, and not verified until the next run of the job {VERIFY_DEEP}"
+            yield note(f"{_DEEP_SUBJECT}/{source.source}", message, _DEEP_COMMAND)
+        else:
             yield from _check_source_age(source, facts.now, limit)
 
 

@@ -24,7 +24,7 @@ from drkit.config.sections import SOURCE_GROUPS, RetentionPolicy
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.vault.points.model import Point, regular_points, superseded_points
 
-_KEEP_REMOVED_SOURCES = timedelta(days=180)
+KEEP_REMOVED_SOURCES = timedelta(days=180)
 _KEEP_BEFORE_UNDO = timedelta(days=14)
 _KEEP_REPLACED_CLUSTER = timedelta(days=30)
 _MAX_PARTIAL_BACKUPS = 5
@@ -247,7 +247,7 @@ def _expired_sources(points: Sequence[Point]) -> set[str]:
                 kind_last_seen.setdefault(source.kind, point.created)
 
     absences = {name: kind_last_seen[kind] - source_last_seen[name] for name, kind in kinds.items()}
-    return {name for name, absence in absences.items() if absence > _KEEP_REMOVED_SOURCES}
+    return {name for name, absence in absences.items() if absence > KEEP_REMOVED_SOURCES}
 
 
 def _newest_verified(points: Sequence[Point], vault: str) -> Reasons:

@@ -88,20 +88,56 @@ def harness(server: Sink, monkeypatch: pytest.MonkeyPatch) -> NotifierHarness:
     return NotifierHarness(server, monkeypatch)
 
 
-def test_failure_is_reported_once_then_daily_until_recovery(harness: NotifierHarness) -> None:
-    for hour in range(49):
+def test_failure_is_reported_once_then_weekly_until_recovery(harness: NotifierHarness) -> None:
+    for hour in range(0, 15 * 24, 12):
         harness.clock.at = NOON + hour * HOUR
         harness.new_notifier()(event(JobChange.STILL_FAILING if hour else JobChange.FAILURE))
-    harness.clock.at = NOON + 49 * HOUR
+    harness.clock.at = NOON + timedelta(days=15)
     harness.new_notifier()(event(JobChange.RECOVERY))
     harness.new_notifier()(event(JobChange.SUCCESS))
     received = harness.messages()
     assert [sent["type"] for sent in received] == ["failure"] * 3 + ["success"]
     assert "next: drkit check; then drkit backup" in received[0]["message"]
     assert "(10: vault unreachable" in received[0]["message"]
-    assert "(for 1 d)" in received[1]["message"]
+    assert "(for 7 d)" in received[1]["message"]
     assert received[3]["title"].startswith("docfast: resolved:")
-    assert "resolved after 2 d 1 h" in received[3]["message"]
+    assert "resolved after 15 d" in received[3]["message"]
+
+
+def test_outage_is_one_problem_for_all_jobs(harness: NotifierHarness) -> None:
+    notifier = harness.new_notifier()
+    jobs = ("backup", "prune", "verify")
+    failing = tuple(JobFacts(job, job, failing=True) for job in jobs)
+    away = (VaultFacts("databases", reachable=False, error="no route"),)
+
+    for day in range(9):
+        harness.clock.at = NOON + timedelta(days=day)
+        for job in jobs:
+            notifier(event(JobChange.FAILURE, job, transient=True))
+        notifier.notify_status(assess_status(make_facts(vaults=away, jobs=failing)))
+
+    # The vault is back, but the jobs have not caught up yet.
+    notifier.notify_status(assess_status(make_facts(point(NOON - 30 * HOUR, verified="restored"), jobs=failing)))
+    for job in jobs:
+        assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]
+        notifier(event(JobChange.RECOVERY, job))
+
+    _first, reminder, all_clear = (sent["message"] for sent in harness.messages())
+    assert "(for 7 d)" in reminder
+    assert all_clear.startswith("resolved after 8 d: the job backup failed")
+
+
+def test_outage_hides_no_other_failure(harness: NotifierHarness) -> None:
+    notifier = harness.new_notifier()
+    for job in ("backup", "verify"):
+        notifier(event(JobChange.FAILURE, job, transient=True))
+
+    notifier(event(JobChange.STILL_FAILING, "verify", exit_code=13, summary="damaged"))
+    notifier(event(JobChange.FAILURE, "prune", summary="the key was refused"))
+
+    _outage, damage, refusal = (sent["title"] for sent in harness.messages())
+    assert damage.endswith("damaged")
+    assert refusal.endswith("the key was refused")
 
 
 def test_first_backup_of_something_new_is_reported_once(harness: NotifierHarness) -> None:

@@ -13,7 +13,7 @@ from drkit.common.findings import Finding
 from drkit.common.values import from_document, to_document
 from drkit.rehearsal.proof import read_results
 from drkit.rehearsal.record import RehearsalRecord, group_checks, save_record
-from drkit.service.monitor.alerts import alerts_from_status
+from drkit.service.monitor.alerts import SentAlert, alerts_from_status
 from drkit.service.monitor.prometheus import render_metrics
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import JobFacts, RehearsalFacts
@@ -65,7 +65,7 @@ def test_all_outputs_agree_on_the_verdict(records: list[RehearsalRecord], if_sch
         assert f"<strong>{verdict.capitalize()}</strong>" in render_status_html(status)
         assert metrics["drkit_status", (("verdict", verdict),)] == 1
 
-        alarms = (status.is_alarm, metrics["drkit_rehearsal_risks", ()], alerts_from_status(status, ()).active)
+        alarms = (status.is_alarm, metrics["drkit_rehearsal_risks", ()], alerts_from_status(status, {}).active)
         assert set(map(bool, alarms)) == {verdict == AT_RISK}
 
 
@@ -132,7 +132,7 @@ def test_accepting_no_rehearsal_is_shown_and_covers_no_failure() -> None:
 
 def test_failing_chore_sends_a_message_but_is_no_risk() -> None:
     status = status_after(PASSED, jobs=(JobFacts("reap", "reap", failing=True),))
-    alerts = alerts_from_status(status, ["job/reap"])
+    alerts = alerts_from_status(status, {"job/reap": SentAlert("failed", NOON, NOON)})
 
     assert status.verdict == SAFE
     assert ([alert.subject for alert in alerts.active], list(alerts.resolved_keys)) == (["job/reap"], [])

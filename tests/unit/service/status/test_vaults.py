@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from drkit.common.clock import parse_timestamp
-from drkit.service.monitor.alerts import alerts_from_status
+from drkit.service.monitor.alerts import SentAlert, alerts_from_status
 from drkit.service.status import report
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import JobFacts, VaultFacts
@@ -25,7 +25,7 @@ def test_locked_vault_is_a_risk_but_sends_no_notification() -> None:
     busy = VaultFacts("databases", reachable=False, error="it is locked by another process", busy=True)
     result = assess_status(make_facts(vaults=(busy,)))
     assert (result.verdict, finding_keys(result, AT_RISK)) == (AT_RISK, [VAULTS_BUSY])
-    assert alerts_from_status(result, ["source/database/billing"]) == ([], [])
+    assert alerts_from_status(result, {"source/database/billing": SentAlert("old", NOON, NOON)}) == ([], [])
     assert any("in use: it is locked" in line for line in report.render_status_text(result))
     dead = VaultFacts("cluster", reachable=False, error="no route to host")
     assert finding_keys(assess_status(make_facts(vaults=(busy, dead))), AT_RISK) == [VAULTS_BUSY, "vault/cluster"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from drkit.service.status.assess import assess_status
+from drkit.service.status.facts import JobFacts
 from drkit.service.status.model import AT_RISK
 from tests.support.builders import NOON, point, source
 from tests.support.monitor.facts import GOOD_POINT, HOUR, finding_keys, make_facts
@@ -11,6 +12,18 @@ from tests.support.monitor.facts import GOOD_POINT, HOUR, finding_keys, make_fac
 def test_failed_verification_is_a_risk() -> None:
     result = assess_status(make_facts(GOOD_POINT, verification_failures={"database/billing": "the dump ends early"}))
     assert (result.verdict, finding_keys(result, AT_RISK)) == (AT_RISK, ["verification-failed/database/billing"])
+
+
+def test_new_source_may_wait_for_one_scheduled_verification() -> None:
+    jobs = (JobFacts("verify-deep", "verify-deep", failing=False),)
+    verified = point(NOON - 5 * HOUR, verified="restored")
+    sources = [source(), source("database/new")]
+
+    waiting = assess_status(make_facts(point(NOON, sources), verified, jobs=jobs))
+    assert (finding_keys(waiting, AT_RISK), finding_keys(waiting, "note")) == ([], ["deep-verification/database/new"])
+
+    passed_over = assess_status(make_facts(point(NOON, sources), verified, point(NOON - 9 * HOUR, sources), jobs=jobs))
+    assert finding_keys(passed_over, AT_RISK) == ["deep-verification/database/new"]
 
 
 def test_missing_stale_or_partial_verification_is_a_risk() -> None:
