@@ -15,7 +15,7 @@ import shlex
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,19 +25,23 @@ from drkit.vault.borg import BORG, find_borg
 from drkit.vault.borg_command import SETTINGS
 
 _DIRECTORY = Path(__file__).parent
+_SERVER = (str(_DIRECTORY / "server.py"),)
 
 
 @contextmanager
 def fork_guarded_borg() -> Iterator[tuple[str, ...]]:
     """Yield the command that takes the place of ``drkit.vault.borg.BORG``."""
-    with _run_server({**process.clean_environment(), **SETTINGS}) as client:
+    with run_fork_server({**process.clean_environment(), **SETTINGS}) as client:
         yield (*client, *BORG)
 
 
 @contextmanager
-def fork_served_borg() -> Iterator[str]:
+def fork_served_borg(script: Sequence[str] = _SERVER) -> Iterator[str]:
     """Yield the path of a program that takes the place of ``borg`` on a Storage Box."""
-    with _run_server({"PATH": os.defpath, "LC_CTYPE": "C.UTF-8"}) as client, TemporaryDirectory() as directory:
+    with (
+        run_fork_server({"PATH": os.defpath, "LC_CTYPE": "C.UTF-8"}, script) as client,
+        TemporaryDirectory() as directory,
+    ):
         program = Path(directory, "borg")
         program.write_text(f'#!/bin/sh\nLC_CTYPE=C.UTF-8 exec {shlex.join([*client, find_borg()])} "$@"\n')
         program.chmod(0o700)
@@ -46,8 +50,8 @@ def fork_served_borg() -> Iterator[str]:
 
 
 @contextmanager
-def _run_server(environment: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
-    """Yield the start of a client's command line."""
+def run_fork_server(environment: Mapping[str, str], script: Sequence[str] = _SERVER) -> Iterator[tuple[str, ...]]:
+    """Yield the start of a client's command line. ``script`` is the server's file with its arguments."""
     with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         address = f"{directory}/socket"
         listener.bind(address)
@@ -55,7 +59,7 @@ def _run_server(environment: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
 
         # Python chooses the buffering of its streams when it starts, and drkit gives Borg pipes.
         server = subprocess.Popen(
-            [*process.setpriv_prefix(None), sys.executable, _DIRECTORY / "server.py", str(listener.fileno())],
+            [*process.setpriv_prefix(None), sys.executable, *script, str(listener.fileno())],
             env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

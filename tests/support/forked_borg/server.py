@@ -25,14 +25,25 @@ _MAX_REQUEST_BYTES = 200_000
 _MAX_FILES = 32
 _SETTINGS_READ_AT_START = ("BORG_EXIT_CODES", "BORG_WORKAROUNDS", "LC_", "LD_", "PYTHON")
 
+Program = Callable[[list[str]], int]
+"""Runs a client's command in the forked process, and returns its exit status."""
 
-def main() -> None:
-    listener = socket.socket(fileno=int(sys.argv[1]))
 
+def load_borg() -> None:
     sys.modules["pytest"] = None  # type: ignore[assignment]
     required_names.require_names(*required_names.GUARD)
     _build_parser_once()
     _make_new_keys_cheap()
+
+
+def run_borg(command: list[str]) -> int:
+    if guard.__file__ in command:
+        return run_main(guard.main, command[command.index(guard.__file__) :])
+    return run_main(import_module("borg.archiver").main, command)
+
+
+def serve_forever(program: Program) -> None:
+    listener = socket.socket(fileno=int(sys.argv[-1]))
     gc.freeze()
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the children
@@ -42,7 +53,7 @@ def main() -> None:
             listener.close()
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             with suppress(OSError, EOFError):  # drkit has stopped the client
-                _serve(connection)
+                _serve(connection, program)
             os._exit(0)
 
         connection.close()
@@ -55,7 +66,7 @@ def _build_parser_once() -> None:
     parser = archiver.build_parser()
 
     archiver.build_parser = lambda: parser
-    module.Archiver.__new__ = lambda _class: archiver
+    module.Archiver.__new__ = lambda _class, **_options: archiver
 
 
 def _make_new_keys_cheap() -> None:
@@ -63,7 +74,7 @@ def _make_new_keys_cheap() -> None:
     vars(import_module("borg.crypto.key"))["PBKDF2_ITERATIONS"] = 1
 
 
-def _serve(connection: socket.socket) -> None:
+def _serve(connection: socket.socket, program: Program) -> None:
     request, files, _flags, _address = socket.recv_fds(connection, _MAX_REQUEST_BYTES, _MAX_FILES)
     client, command, environment, descriptors = marshal.loads(request)  # noqa: S302 - only this user can connect
 
@@ -92,10 +103,7 @@ def _serve(connection: socket.socket) -> None:
     _replace_environment(environment)
     os.write(replies, b"+")
 
-    if is_guarded:
-        status = _run(guard.main, command[command.index(guard.__file__) :])
-    else:
-        status = _run(import_module("borg.archiver").main, command)
+    status = program(command)
 
     os.closerange(0, first_free)  # releases the inherited locks before drkit learns of the exit
     os.write(replies, bytes([status]))
@@ -154,7 +162,7 @@ def _replace_environment(environment: dict[str, str]) -> None:
             vars(sys.modules[module])["hostid"] = host_id
 
 
-def _run(program: Callable[[], None], argv: list[str]) -> int:
+def run_main(program: Callable[[], None], argv: list[str]) -> int:
     """Return the exit status."""
     sys.argv = argv
 
@@ -176,4 +184,5 @@ def _run(program: Callable[[], None], argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    main()
+    load_borg()
+    serve_forever(run_borg)

@@ -1,0 +1,306 @@
+"""``story.py PLAN DIRECTORY``: live through the days of a plan, and print each day and each violation.
+
+A violation does not end the story, so that one long run shows them all. The exit status is 1 if there was any.
+"""
+# ruff: noqa: T201 - the output is the log of the test
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from itertools import groupby, takewhile
+from pathlib import Path
+from random import Random
+from statistics import mean
+from typing import Any, NamedTuple
+
+from drkit.service.schedule.job_logs import RETAINED_LOGS
+from drkit.vault.points.retention import KEEP_REMOVED_SOURCES
+from tests.support.waiting import until
+from tests.support.year.clock import advance_to
+from tests.support.year.installation import PATIENCE_SECONDS, TEMPORARY, Installation, installation
+from tests.support.year.kills import order_kill
+from tests.support.year.plans import PLANS, SEASON_DAYS, SEED, START, Day
+
+_WEEK = 7
+_TOLERATED_GROWTH = 1.05
+
+
+class _Message(NamedTuple):
+    """Apprise's type of a message, and a part of its text."""
+
+    type: str
+    text: str
+
+
+class _Usage(NamedTuple):
+    vault_bytes: int
+    vault_files: int
+    local_bytes: int
+    local_files: int
+
+
+class Story:
+    """The days of one installation."""
+
+    def __init__(self, site: Installation) -> None:
+        self.violations: list[str] = []
+        self._site = site
+        self._number = 0
+        self._yesterday = Day()
+        self._last_message_day = 0
+        self._log_offset = 0
+        self._usage: list[_Usage] = []
+        self._deletion_days: list[int] = []
+
+    def begin(self) -> None:
+        site = self._site
+        site.cluster.install("wiki")
+        site.cluster.work(day=0)
+
+        site.set_up()
+        site.run("accept", "risk/no-rehearsal")
+        site.inbox.sent.clear()
+
+    def live(self, day: Day) -> None:
+        self._number += 1
+        started = time.monotonic()
+
+        self._act(day)
+        self._site.pass_time(START + timedelta(days=self._number), with_retries=not day.is_vault_away)
+
+        events = self._read_job_events()
+        self._record(_check_jobs(day, events))
+        self._record(self._check_messages(day))
+        self._record(self._check_switch(day))
+
+        if day.is_vault_away:
+            self._record(self._check_not_safe())
+        if day.restores:
+            self._record(self._check_safe())
+            self._record(self._check_restore())
+
+        self._usage.append(self._measure())
+        self._record(self._check_space(day))
+        self._yesterday = day
+
+        planned = {name: value for name, value in vars(day).items() if value}
+        self._print(f"{len(events)} jobs in {time.monotonic() - started:.0f} s, {self._usage[-1]} {planned or ''}")
+
+    def end(self) -> None:
+        if len(self._usage) > 2 * SEASON_DAYS:
+            self._record(self._check_growth())
+
+        self._print(f"the end, with {len(self.violations)} violations")
+
+    def _act(self, day: Day) -> None:
+        site = self._site
+
+        site.hetzner.take_snapshot(datetime.now(UTC))
+        if day.is_vault_away:
+            site.box.stop()
+        elif self._yesterday.is_vault_away:
+            site.box.restart()
+
+        if day.install:
+            site.cluster.install(day.install)
+        if day.delete:
+            site.cluster.delete(day.delete)
+            self._deletion_days.append(self._number)
+        site.cluster.work(self._number)
+
+        if day.edit:
+            with site.reloading():
+                site.edit(day.edit)
+
+        for arguments in day.rotate:
+            with site.reloading():
+                site.run("keys", "rotate", *arguments.split())
+
+        if day.kill:
+            order_kill(day.kill)
+
+    def _read_job_events(self) -> list[dict[str, Any]]:
+        with self._site.log.open() as log:
+            log.seek(self._log_offset)
+            lines = [json.loads(line) for line in log.readlines()]
+            self._log_offset = log.tell()
+
+        return [line["event"] for line in lines if "event" in line]
+
+    # What reaches the user
+
+    def _expected_messages(self, day: Day) -> Iterator[_Message]:
+        if day.is_vault_away != self._yesterday.is_vault_away:
+            yield _Message("failure" if day.is_vault_away else "success", "vault unreachable")
+
+        if day.kill:
+            yield _Message("failure", f"the job {day.kill.job} failed")
+            yield _Message("success", f"the job {day.kill.job} failed")
+
+        if day.install:
+            yield _Message("info", f"backed up from now on: volumes/{day.install}/data")
+        if day.delete:
+            yield _Message("info", f"the namespace {day.delete} was deleted")
+
+    def _check_messages(self, day: Day) -> Iterator[str]:
+        missing = list(self._expected_messages(day))
+
+        while self._site.inbox.sent:
+            message = json.loads(self._site.inbox.sent.pop(0).body)
+            text = message["message"]
+            self._print(f"message ({message['type']}): {text!r}")
+
+            matches = [item for item in missing if item.type == message["type"] and item.text in text]
+            ends_quiet_week = "test notification" in text and self._number - self._last_message_day >= _WEEK
+            self._last_message_day = self._number
+
+            if matches:
+                missing.remove(matches[0])
+            elif not ends_quiet_week:
+                yield f"unexpected message: {message['title']}"
+
+        yield from (f"missing message: {item}" for item in missing)
+
+    def _check_switch(self, day: Day) -> Iterator[str]:
+        """Expect the dead man's switch to change its state once for each problem of a backup, and once at its end."""
+        pings = self._site.switch.sent
+
+        def has_heartbeat() -> bool:
+            since_last_failure = takewhile(lambda ping: not ping.path.endswith("/fail"), reversed(pings))
+            return any(ping.body == "heartbeat" for ping in since_last_failure)
+
+        if not day.is_vault_away:
+            until(has_heartbeat, PATIENCE_SECONDS)
+
+        results = ["down" if self._yesterday.is_vault_away else "up"]
+        results += ["down" if ping.path.endswith("/fail") else "up" for ping in pings if "/start" not in ping.path]
+        _initial, *changes = (result for result, _ in groupby(results))
+        pings.clear()
+
+        expected = []
+        if day.is_vault_away != self._yesterday.is_vault_away:
+            expected.append("down" if day.is_vault_away else "up")
+        if day.kill and day.kill.job.startswith("backup"):
+            expected += ["down", "up"]
+
+        if changes != expected:
+            yield f"the dead man's switch went {changes}, not {expected}"
+
+    # The verdict
+
+    def _check_safe(self) -> Iterator[str]:
+        status = self._site.run("status", expect=None)
+        if "SAFE (accepted: no-rehearsal)" not in status.out:
+            yield f"not SAFE:\n{status.out}{status.err}"
+
+    def _check_not_safe(self) -> Iterator[str]:
+        if self._site.run("status", expect=None).status == 0:
+            yield "the status is fine although the vault is away"
+
+    def _check_restore(self) -> Iterator[str]:
+        for difference in self._site.restore_on_blank_machine():
+            yield f"a blank machine did not get back {difference}"
+
+    # Space
+
+    def _measure(self) -> _Usage:
+        site = self._site
+        stored = [size for path in site.vaults.iterdir() if "reserve" not in path.name for size in _file_sizes(path)]
+        local = _file_sizes(site.home) + _file_sizes(TEMPORARY)
+        return _Usage(sum(stored), len(stored), sum(local), len(local))
+
+    def _check_space(self, day: Day) -> Iterator[str]:
+        site = self._site
+        if day.frees_space and self._usage[-1].vault_bytes >= self._usage[-2].vault_bytes:
+            yield "no space was freed"
+
+        retained = [
+            number for number in self._deletion_days if self._number - number < KEEP_REMOVED_SOURCES.days + _WEEK
+        ]
+        repositories = list((site.vaults / "cluster-volumes").iterdir())
+        if len(repositories) > len(site.cluster.applications) + len(retained):
+            yield "the repository of a deleted application has outlived its backups"
+
+        logs = Counter(path.parent for path in site.home.rglob("logs/*/*"))
+        if max(logs.values()) > RETAINED_LOGS:
+            yield "old logs are kept"
+
+    def _check_growth(self) -> Iterator[str]:
+        last_season = self._usage[-SEASON_DAYS:]
+        season_before = self._usage[-2 * SEASON_DAYS : -SEASON_DAYS]
+
+        for name in _Usage._fields:
+            before = mean(getattr(usage, name) for usage in season_before)
+            after = mean(getattr(usage, name) for usage in last_season)
+            self._print(f"{name} in the last two seasons: {before:.0f}, {after:.0f}")
+
+            if after > before * _TOLERATED_GROWTH:
+                yield f"{name} has not leveled off"
+
+    def _record(self, violations: Iterator[str]) -> None:
+        found: list[str] = []
+        try:
+            found.extend(violations)
+        except AssertionError as error:
+            found.append(str(error))
+
+        for violation in found:
+            self._print(f"VIOLATION: {violation}")
+        self.violations += found
+
+    def _print(self, text: str) -> None:
+        print(f"day {self._number}: {text}")
+
+
+def _file_sizes(directory: Path) -> list[int]:
+    """Leave out two kinds of files that have a limit, but may reach it late.
+
+    A weekly job needs more than a year for all its logs. Borg caches an index of each archive only after some kills.
+    """
+    sizes = []
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # a temporary file of the scheduler
+            is_left_out = path.match("logs/*/*") or path.match("chunks.archive.d/*")
+            if path.is_file() and not is_left_out:
+                sizes.append(path.stat().st_size)
+
+    return sizes
+
+
+def _check_jobs(day: Day, events: Sequence[dict[str, Any]]) -> Iterator[str]:
+    if day.is_vault_away:
+        return
+
+    succeeded = {event["job"] for event in events if event["outcome"] == "done"}
+    for job in {"backup/cluster", "backup/databases"} - succeeded:
+        yield f"{job} has not succeeded"
+
+    for event in events:
+        was_killed = day.kill and event["job"] == day.kill.job and "killed by signal" in event["summary"]
+        if event["outcome"] != "done" and not was_killed:
+            yield f"{event['job']}: {event['summary']}"
+
+
+def main() -> None:
+    _program, plan, directory = sys.argv
+    advance_to(START)
+
+    with installation(Path(directory), Random(SEED)) as site:  # noqa: S311 - it must be repeatable
+        story = Story(site)
+        story.begin()
+        for day in PLANS[plan]():
+            story.live(day)
+
+        story.end()
+
+    sys.exit(1 if story.violations else 0)
+
+
+if __name__ == "__main__":
+    main()
