@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import getpass
 import re
+import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -95,6 +96,10 @@ def _install_everywhere(file: Path) -> Iterator[Finding]:
     if installed_on:
         message = f"installed drkit's own SSH key on {join_truncated(installed_on, _NAMES_SHOWN)}; yours is not stored"
         yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
+
+        message = "if a tool creates your nodes or manages their authorized_keys, give it this public key too"
+        hint = f"ssh-keygen -y -f {shlex.quote(str(config.cluster.ssh.key))}"
+        yield Finding(severity=Severity.NOTE, subject=_SUBJECT, message=message, hint=hint)
 
 
 def _machines(config: Config) -> Iterator[_Machine]:

@@ -206,7 +206,8 @@ def _should_copy_volumes(file: Path, settings: CopyConfig, dialog: Dialog) -> bo
     site = open_site(file)
 
     watches_snapshots = any(vault.storage_box.token for vault in site.config.vaults.values())
-    if watches_snapshots or not site.config.volume_vaults:
+    are_in_snapshots = watches_snapshots and DELETABLE not in _read_risks(file, dialog)
+    if are_in_snapshots or not site.config.volume_vaults:
         return False
 
     sources_by_point = sources_to_copy(site, site.read_catalog(), settings)

@@ -48,7 +48,7 @@ def test_key_reaches_jump_hosts_spares_and_later_nodes(site: Site, monkeypatch: 
         }
         site.config.write_text(json.dumps(settings))
 
-        (installed,) = add_node_key(site.config)
+        installed, _advice = add_node_key(site.config)
         assert f"on first, {spare.address};" in installed.message
         assert "id_ed25519" not in site.config.read_text()
         assert load_config(site.config).cluster.owner_keys == [public_key_of(site)]
@@ -63,7 +63,7 @@ def test_key_reaches_jump_hosts_spares_and_later_nodes(site: Site, monkeypatch: 
         assert "authorize this key there" in refused.hint
 
         later.run(f"umount {KEYS}")
-        (installed,) = add_node_key(site.config)
+        installed, _advice = add_node_key(site.config)
         assert "on later;" in installed.message
 
         (site.path / ".ssh/id_ed25519").unlink()

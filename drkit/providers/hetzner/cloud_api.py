@@ -87,7 +87,10 @@ _POLLS_PER_REPORT = 15
 """The progress of a running action is shown after this many polls."""
 
 _HINTS = {
-    "unauthorized": "the token is wrong or was revoked: create one in the project (Security, API tokens)",
+    "unauthorized": (
+        "the token is wrong or was revoked: create one in the project (Security, API tokens),"
+        " and put it into the file that drkit.yaml names for it"
+    ),
     "token_readonly": "creating Hetzner servers needs a token with read and write permission",
     "forbidden": "creating Hetzner servers needs a token with read and write permission",
     "maintenance": "Hetzner is doing maintenance: see status.hetzner.com, and continue later with --resume",

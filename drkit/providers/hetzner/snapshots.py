@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from datetime import datetime
+from typing import TYPE_CHECKING
 
 from drkit.common.errors import ConfigurationError
 from drkit.common.values import Timestamp, Value
@@ -16,10 +18,15 @@ from drkit.config.in_pod import own_component
 from drkit.config.model import Config
 from drkit.config.sections import Secret
 from drkit.providers.hetzner import storage_box
-from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
+from drkit.providers.hetzner.cloud_api import HetznerApi, IgnoredErrors, parsing_responses
 from drkit.providers.hetzner.storage_box import StorageBox
 from drkit.providers.hetzner.tokens import probe_token
 
+if TYPE_CHECKING:
+    from hcloud.storage_boxes import StorageBoxSnapshotPlan
+
+_DAYS_PER_WEEK = 7
+_DAYS_PER_MONTH = 30
 _KEPT_SNAPSHOTS = 10
 """The limit of the smallest Storage Box."""
 _SNAPSHOT_HOUR = 4
@@ -32,10 +39,14 @@ class Snapshots(Value):
     """The snapshots of one Storage Box."""
 
     box: str
-    has_plan: bool
+    kept_days: int
+    """How far back the snapshot plan reaches once it is full; 0 without a plan."""
     newest: Timestamp | None
     deletable_with: str = ""
     """The setting of a token that can delete them, such as ``drills.token``."""
+
+    def has_one_since(self, moment: datetime) -> bool:
+        return self.newest is not None and self.newest >= moment
 
 
 def read_snapshots(config: Config, vault: str) -> Snapshots | None:
@@ -50,11 +61,24 @@ def read_snapshots(config: Config, vault: str) -> Snapshots | None:
 
     api, box = connected
     with parsing_responses():
-        snapshots = api.client.storage_boxes.get_by_id(box.id).get_snapshot_all()
+        bound_box = api.client.storage_boxes.get_by_id(box.id)
+        kept_days = _kept_days(bound_box.snapshot_plan)
+        snapshots = bound_box.get_snapshot_all()
         newest = max((snapshot.created for snapshot in snapshots if snapshot.created), default=None)
 
     deletable_with = _find_deleting_token(config, config.vaults[vault].url)
-    return Snapshots(box=box.name, has_plan=box.has_snapshot_plan, newest=newest, deletable_with=deletable_with)
+    return Snapshots(box=box.name, kept_days=kept_days, newest=newest, deletable_with=deletable_with)
+
+
+def _kept_days(plan: StorageBoxSnapshotPlan | None) -> int:
+    if plan is None:
+        return 0
+
+    if plan.day_of_month:
+        return plan.max_snapshots * _DAYS_PER_MONTH
+    if plan.day_of_week:
+        return plan.max_snapshots * _DAYS_PER_WEEK
+    return plan.max_snapshots
 
 
 def _find_deleting_token(config: Config, url: str) -> str:
@@ -69,7 +93,7 @@ def _find_deleting_token(config: Config, url: str) -> str:
             withheld.append(setting)
 
     for token, setting in settings_by_token.items():
-        if storage_box.find_storage_box(storage_box.connect(token), url) is None:
+        if not _sees_storage_box(token, url):
             continue
 
         if probe_token(token, setting, needs_write=False).may_write:
@@ -80,6 +104,12 @@ def _find_deleting_token(config: Config, url: str) -> str:
             return withheld[0]
 
     return ""
+
+
+def _sees_storage_box(token: str, url: str) -> bool:
+    with IgnoredErrors("unauthorized"):  # a revoked token can delete nothing
+        return storage_box.find_storage_box(storage_box.connect(token), url) is not None
+    return False
 
 
 def _withheld_from_pod(config: Config) -> list[str]:

@@ -28,12 +28,17 @@ from drkit.vault.points.descriptor import SourceEntry
 
 DELETABLE = "deletable"
 
+_STOPPED_SNAPSHOTS = "snapshots"
+_MIN_KEPT_DAYS = 8
+"""The weekly deep verification has to find damage before the last good snapshot expires."""
 _MAX_SNAPSHOT_AGE = timedelta(days=8)
 """This allows a weekly snapshot plan."""
 _FIRST_SNAPSHOT_WAIT = timedelta(hours=36)
 """How long a new setup waits for its first daily snapshot, before the lack of one is a risk."""
 _TOLERATED_API_OUTAGE = timedelta(days=3)
 _MAX_NAMED_SOURCES = 3
+_PLAN_HINT = "keep ten daily automatic snapshots; set that in the Hetzner Console"
+_WAIT_HINT = "wait for its snapshot plan, or take one in the Hetzner Console"
 _INIT_HINT = "drkit init  # offers snapshots, or a locked bucket"
 
 _log = logging.getLogger(__name__)
@@ -78,6 +83,10 @@ def read_deletable_findings(
         return
 
     worst = max(exposed.values(), key=lambda flaw: flaw.severity.rank)
+    if not worst.is_failure:
+        yield worst
+        return
+
     names = join_truncated(sorted(exposed), _MAX_NAMED_SOURCES)
     yield worst.replace(message=f"drkit's own keys could destroy every backup of {names}: {worst.message}")
 
@@ -96,35 +105,49 @@ def _read_flaw(config: Config, vault: str, first_backup: datetime, now: datetime
     try:
         snapshots = _read_despite_outage(config, vault, now)
     except DrkitError as error:
-        return _flaw(f"the snapshots cannot be listed: {error.message}", "drkit check")
+        return _failure(f"the snapshots cannot be listed: {error.message}", "STORAGE_BOX_TOKEN=… drkit init")
 
     if snapshots is None:
         return _flaw("no snapshot is known, and no locked copy has them", _INIT_HINT)
-    return _judge_snapshots(snapshots, first_backup, now)
+
+    # A plan that has stopped comes before the risks that the user may have accepted.
+    return _check_progress(snapshots, first_backup, now) or _check_settings(snapshots, first_backup)
 
 
-def _judge_snapshots(snapshots: Snapshots, first_backup: datetime, now: datetime) -> Finding | None:
+def _check_progress(snapshots: Snapshots, first_backup: datetime, now: datetime) -> Finding | None:
+    """Return a risk if there is a snapshot plan that produces no snapshots."""
+    if not snapshots.kept_days:
+        return None
+
     box = f"Storage Box {snapshots.box}"
-    plan_hint = "turn on daily automatic snapshots in the Hetzner Console"
+    age = now - max(snapshots.newest or first_backup, first_backup)
+
+    if not snapshots.has_one_since(first_backup) and age >= _FIRST_SNAPSHOT_WAIT:
+        return _failure(f"{box} has taken no snapshot of them yet", _WAIT_HINT)
+    if age > _MAX_SNAPSHOT_AGE:
+        return _failure(f"the last snapshot of {box} is {format_age(age.total_seconds())} old", _PLAN_HINT)
+    return None
+
+
+def _check_settings(snapshots: Snapshots, first_backup: datetime) -> Finding | None:
+    box = f"Storage Box {snapshots.box}"
 
     if snapshots.deletable_with:
         hint = "move the Storage Box to a Hetzner project of its own, then run: drkit init"
         return _flaw(f"{snapshots.deletable_with} can delete {box} and its snapshots", hint)
 
-    if not snapshots.has_plan:
-        return _flaw(f"{box} has no snapshot plan", plan_hint)
+    if not snapshots.kept_days:
+        return _flaw(f"{box} has no snapshot plan", _PLAN_HINT)
+    if snapshots.kept_days < _MIN_KEPT_DAYS:
+        return _flaw(f"{box} keeps snapshots for less than {_MIN_KEPT_DAYS} days", _PLAN_HINT)
 
-    if snapshots.newest is None or snapshots.newest < first_backup:
-        message = f"{box} has taken no snapshot of them yet"
-        hint = "wait for its snapshot plan, or take one in the Hetzner Console"
-        is_new_setup = now - first_backup < _FIRST_SNAPSHOT_WAIT
-        return note(DELETABLE, message, hint) if is_new_setup else _flaw(message, hint)
-
-    age = now - snapshots.newest
-    if age > _MAX_SNAPSHOT_AGE:
-        return _flaw(f"the last snapshot of {box} is {format_age(age.total_seconds())} old", plan_hint)
-
+    if not snapshots.has_one_since(first_backup):
+        return note(DELETABLE, f"{box} has yet to take its first snapshot of the backups", _WAIT_HINT)
     return None
+
+
+def _failure(reason: str, hint: str) -> Finding:
+    return risk(_STOPPED_SNAPSHOTS, reason, hint, code=ACCEPTABLE)
 
 
 def _flaw(reason: str, hint: str) -> Finding:

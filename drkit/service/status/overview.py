@@ -22,6 +22,7 @@ CLUSTER_ROW = "the cluster itself"
 
 _CLUSTER_CONTENT = "changes"
 _LEFT_OUT = frozenset({Protection.SKIPPED, Protection.NOT_COVERED})
+_PLAIN_TYPES = {"claim": "volume", "hostPath": "directory"}
 _MAX_NAMED = 2
 _SECONDS_PER_MINUTE = 60
 _MARKS_WORST_FIRST = (DayMark.FAILED, DayMark.PARTLY_FAILED, DayMark.BACKED_UP, DayMark.READ, DayMark.VERIFIED)
@@ -166,7 +167,7 @@ def describe_loss(application: ApplicationStatus) -> list[str]:
     phrases = [_describe_one_loss(loss) for loss in application.losses]
 
     if application.left_out:
-        names = [f"{item.type} {item.name}" for item in application.left_out]
+        names = [f"{_PLAIN_TYPES.get(item.type, item.type)} {item.name}" for item in application.left_out]
         phrases.append(f"not backed up: {join_truncated(names, _MAX_NAMED)}")
 
     # Its database may be in another namespace, so this must not read as "nothing".

@@ -88,6 +88,9 @@ def test_plan_has_to_produce_snapshots(storage: StorageBoxProject, file: Path) -
     assert not risk_on(file, day(9))
     assert "the last snapshot" in risk_on(file, day(11))
 
+    storage.box["snapshot_plan"]["max_snapshots"] = 3
+    assert "less than 8 days" in risk_on(file, day(3))
+
 
 def test_snapshots_do_not_count_if_a_token_can_delete_them(
     api: HetznerStandIn, storage: StorageBoxProject, file: Path
@@ -96,6 +99,9 @@ def test_snapshots_do_not_count_if_a_token_can_delete_them(
     storage.take_snapshot(day(1))
 
     update_config(file, {("targets", "new"): {"provider": "hetzner", "token": stored(file, "write", api.token)}})
+    assert not risk_on(file, day(2))
+
+    stored(file, "write", "a-revoked-token")
     assert not risk_on(file, day(2))
 
     stored(file, "write", storage.write_token)

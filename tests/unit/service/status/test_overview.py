@@ -40,7 +40,7 @@ def test_each_source_is_in_exactly_one_row() -> None:
 
     assert sorted(name for row in status.overview for name in row.sources) == sorted(SOURCES)
     assert losses(status) == {
-        "wiki": ["the last 1 h of rows", "the last 1 h of files", "not backed up: claim cache"],
+        "wiki": ["the last 1 h of rows", "the last 1 h of files", "not backed up: volume cache"],
         "database/billing": ["the last 1 h of rows"],
         "blog": ["no data of its own"],
         "the cluster itself": ["the last 1 h of changes"],
