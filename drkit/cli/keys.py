@@ -122,7 +122,7 @@ def open_(
     request = FetchRequest(key=key, address=place, bucket_login=read_bucket_login, ignore_after=limit)
     opened = fetch_configuration(request, reporter())
     if not allow_data_loss:
-        require_not_rolled_back(opened)
+        require_not_rolled_back(opened, reporter())
 
     commands = configured_commands(opened.config, opened.files)
     install(opened, into)
@@ -137,7 +137,11 @@ def open_(
 
 
 @handle_errors
-def publish(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+def publish(
+    force: Annotated[bool, typer.Option("--force", help="Replace what another machine has published.")] = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
     """Seal drkit.yaml and all keys for the recovery key now.
 
     Each backup does this by itself after a change. If another machine has done it so far, this one takes over.
@@ -145,7 +149,7 @@ def publish(config_file: ConfigOption = None, as_json: JsonOption = False) -> No
     from drkit.setup.recovery_key import publish_everywhere
     from drkit.vault.site import open_site
 
-    sealed = publish_everywhere(open_site(config_file, uses_records=True), reporter())
+    sealed = publish_everywhere(open_site(config_file, uses_records=True), reporter(), overwrite=force)
     share_keys(config_file)
 
     if as_json:
@@ -235,6 +239,7 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
 
 @handle_errors
 def rotate_recovery_key(
+    recovery_key: RecoveryKeyOption = None,
     upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add its login to the vault's host.")] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -242,16 +247,20 @@ def rotate_recovery_key(
     """Make a new recovery key, and retire the present one.
 
     You do not need the present one. If a thief has it, see `drkit runbook drkit-machine-stolen` instead.
+
+    Without a terminal, the new key goes into a file. Store it, and repeat the command with --recovery-key.
     """
     from drkit.cli.init_dialog import TerminalDialog
+    from drkit.cli.recovery_input import read_key
     from drkit.setup.lock import lock_setup
     from drkit.setup.recovery_key import make_recovery_key
     from drkit.vault.site import read_own_config
 
     _, file = read_own_config(config_file)
+    stored = read_key(recovery_key) if recovery_key else None
     dialog = TerminalDialog(as_json=as_json)
     with lock_setup(file, "drkit keys rotate recovery-key", reporter()):
-        steps = list(make_recovery_key(file, dialog, upload=upload_keys))
+        steps = list(make_recovery_key(file, dialog, upload=upload_keys, stored=stored))
     share_keys(config_file)
 
     for step in steps:

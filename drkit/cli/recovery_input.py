@@ -91,7 +91,7 @@ def open_configuration(
         consequence = f"a thief of the old machine could have changed what this runs: {'; '.join(commands)}"
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
     if not allow_rollback:
-        require_not_rolled_back(opened)
+        require_not_rolled_back(opened, reporter())
 
     if temporary:
         return install(opened, stack.enter_context(state.workspace(MEMORY)) / "drkit")

@@ -43,7 +43,8 @@ def vault_address(vault: VaultConfig) -> Address:
     if not keys:
         raise HostKeyError(f"the host key of {vault.url} is not in known_hosts", "drkit check")
 
-    preferred = next((key for key in keys if key.kind == "ssh-ed25519"), keys[0])
+    # A line that was appended may have replaced an earlier one.
+    preferred = next((key for key in reversed(keys) if key.kind == "ssh-ed25519"), keys[-1])
     return Address(vault.url, preferred.fingerprint)
 
 
@@ -71,7 +72,7 @@ def why_outdated(config: Config, record: KeyRecord) -> str:
     """Return why the setup needs a new key, as the end of a sentence about the key; empty if it does not."""
     reachable = reachable_vaults(config, record)
     if not reachable:
-        return "leads to no vault: their addresses or host keys have changed"
+        return "leads to no vault: each has moved, or has a new fingerprint"
 
     has_remote_vault = any(config.vaults[name].is_remote for name in choose_vaults(config))
     if has_remote_vault and not any(config.vaults[name].is_remote for name in reachable):

@@ -57,12 +57,14 @@ def read_borg_keys(site: Site, sealed: SealedConfiguration, *, read_all: bool) -
 def _keys_to_read(site: Site, vault: BorgVault, sealed: SealedConfiguration, *, read_all: bool) -> list[str]:
     setting = _passphrase_setting(site, vault)
     is_rotating = f"{setting}{NEXT_SUFFIX}" in sealed.files
-    if is_rotating or not vault.is_recorded:
+    if not vault.is_recorded:
         return []
 
     saved = _saved_keys(vault, sealed)
     volumes = [f"{vault.name}/{repository}" for repository in written_repositories(vault, site.slug).read()]
     names = sorted({vault.name, *volumes, *saved})
+    if is_rotating:  # all keys are read again when it has ended
+        return [name for name in names if name not in saved]
 
     recorded_id = repository_id_file(vault.identity).read_text(encoding="ascii")
     was_replaced = vault.name in saved and saved[vault.name].repository_id != recorded_id

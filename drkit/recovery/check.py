@@ -8,16 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 
+from drkit.cluster import host_keys
 from drkit.common import process
-from drkit.common.errors import DrkitError, VerificationFailed
+from drkit.common.errors import DrkitError, HostKeyError, VaultLocked, VaultUnreachable, VerificationFailed
 from drkit.common.findings import Finding, Severity
+from drkit.common.streams import memory_file
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Timestamp, Value
 from drkit.config.secrets import NEXT_SUFFIX
 from drkit.recovery.addresses import account_of, choose_vaults, reachable_vaults, why_outdated
 from drkit.recovery.collect import LocalConfiguration, collect_configuration
-from drkit.recovery.key import KeyRecord, read_record, unstored_key_file
+from drkit.recovery.key import KeyRecord, draft_file, read_record, unstored_key_file
 from drkit.recovery.publish import ACCESS_FILES, last_publication, replaced_key_error, requested_number
 from drkit.recovery.risk_record import recover_risks
 from drkit.recovery.sealed import CONFIG, SealedConfiguration, unseal
@@ -70,9 +73,16 @@ def check_recovery(site: Site, points: Iterable[Point] = (), unreachable: Collec
 
 
 def check_stored(site: Site) -> Iterator[Finding]:
-    """Yield a risk while the complete key is on this machine. Raises as ``read_record``."""
+    """Yield a risk while a complete key is on this machine. Raises as ``read_record``."""
     record = read_record(site.file)
-    if record and (file := unstored_key_file(site.file, record)).exists():
+    if record is None:
+        return
+
+    if draft_file(site.file).exists():  # the user may have stored it already, but it gets no updates
+        yield Finding(
+            subject=UNSTORED, message="a new recovery key is unfinished", hint="drkit keys rotate recovery-key"
+        )
+    elif (file := unstored_key_file(site.file, record)).exists():
         message = f"store the recovery key in {file} elsewhere, then paste it here"
         yield Finding(subject=UNSTORED, message=message, hint="drkit keys check")
 
@@ -106,18 +116,19 @@ def _check_key(site: Site, record: KeyRecord, named_by_points: int, unreachable:
         with suppress(OSError):
             requested_number(record).write(expected_number)
 
-    findings = (*worst, *check_stored(site), *_check_other_accounts(site, vaults))
+    findings = (*worst, *check_stored(site), *_check_other_accounts(site, vaults), *_check_chores(local, vaults))
     return RecoveryFacts(name=record.name, published=published, findings=findings)
 
 
 def _read(site: Site, record: KeyRecord, vault: str, expected_number: int) -> SealedConfiguration | Finding:
     try:
-        with open_store(vault, site.vaults[vault].repository, record) as store:
-            text = store.read()
+        text = _read_with_the_keys_host_key(site, record, vault)
     except DrkitError as error:
         process.check_interrupt()
+        needs_new_key = isinstance(error, HostKeyError) or not isinstance(error, VaultUnreachable | VaultLocked)
+        hint = "drkit keys rotate recovery-key" if needs_new_key else "drkit init"
         reason, _, _ = error.message.partition("\n")
-        return _risk(f"the recovery key would not work: {reason}", "drkit init")
+        return _risk(f"the recovery key would not work: {reason}", hint)
 
     if not text:
         return _risk(f"the recovery key would find no configuration at vault {vault}", _PUBLISH)
@@ -134,9 +145,23 @@ def _read(site: Site, record: KeyRecord, vault: str, expected_number: int) -> Se
     return sealed
 
 
+def _read_with_the_keys_host_key(site: Site, record: KeyRecord, vault: str) -> str | None:
+    """Trust only the host key that the recovery key names. This machine may also know a newer one."""
+    repository = site.vaults[vault].repository
+    fingerprint = record.vaults[vault].detail
+    keys = host_keys.known_host_keys(repository.url, repository.ssh) if fingerprint else ()
+    lines = "".join(f"{key.line}\n" for key in keys if key.fingerprint == fingerprint)
+
+    with memory_file(lines.encode()) as known_hosts:
+        ssh = repository.ssh.model_copy(update={"known_hosts": known_hosts})
+        with open_store(vault, replace(repository, ssh=ssh), record) as store:
+            return store.read()
+
+
 def _compare(sealed: SealedConfiguration, local: LocalConfiguration, record: KeyRecord) -> Iterator[Finding]:
     """Yield a risk if a new machine would fail, or else a note if it would only have older settings."""
     config = local.config
+    update = f"{_PUBLISH}  # or: helm upgrade" if config.is_in_pod else _PUBLISH
 
     missing = list(sealed.missing)
     for name, vault in config.vaults.items():
@@ -145,13 +170,13 @@ def _compare(sealed: SealedConfiguration, local: LocalConfiguration, record: Key
             missing.append(f"vaults.{name}.key_file")
 
     if outdated := _find_outdated(sealed, local, record):
-        yield _risk(f"the recovery key would not get the current {join_truncated(outdated, _MAX_NAMED)}", _PUBLISH)
+        yield _risk(f"the recovery key would not get the current {join_truncated(outdated, _MAX_NAMED)}", update)
     elif missing:
         hint = "drkit init" if any(name.endswith(".ssh.key") for name in missing) else _PUBLISH
         yield _risk(f"the recovery key would not get {join_truncated(missing, _MAX_NAMED)}", hint)
     elif sealed.settings.get(CONFIG) != local.settings[CONFIG]:
         if config.is_in_pod:
-            yield _note("the chart's values differ from the published drkit.yaml", f"{_PUBLISH}  # or: helm upgrade")
+            yield _note("the chart's values differ from the published drkit.yaml", update)
         elif sealed.machine != record.machine:
             yield _note("the recovery key gets drkit.yaml from another installation", _PUBLISH)
 
@@ -160,11 +185,10 @@ def _find_outdated(sealed: SealedConfiguration, local: LocalConfiguration, recor
     config = local.config
     needed = tuple(f"vaults.{name}.{setting}" for name in config.vaults for setting in ACCESS_FILES)
 
-    # A pod has the values from before a rebuild, and other files than the user's machine has.
-    ignored_settings = {CONFIG, "targets"} if config.is_in_pod else {CONFIG}
-    outdated = [name for name, digest in local.settings.items() if sealed.settings.get(name) != digest]
-    outdated = [name for name in outdated if name not in ignored_settings]
+    changed_settings = [name for name, digest in local.settings.items() if sealed.settings.get(name) != digest]
+    outdated = [name for name in changed_settings if name != CONFIG]
 
+    # A pod may have a read-only token in the place of the sealed one.
     for name, file in local.files.items():
         is_for_rebuild = name.startswith(_NEEDED_TO_REBUILD) and not name.endswith("known_hosts")
         is_needed = name in needed or (is_for_rebuild and not config.is_in_pod)
@@ -197,6 +221,17 @@ def _check_other_accounts(site: Site, vaults: Iterable[str]) -> Iterator[Finding
         if account_of(config.vaults[name]) not in accounts:
             message = f"vault {name} is newer than the recovery key, which finds it only through another place"
             yield _note(message, "drkit keys rotate recovery-key").replace(subject=f"{RECOVERY_KEY}/vault/{name}")
+
+
+def _check_chores(local: LocalConfiguration, reachable: Collection[str]) -> Iterator[Finding]:
+    for name, vault in local.config.vaults.items():
+        if f"vaults.{name}.passphrase{NEXT_SUFFIX}" in local.files:
+            finding = _note(f"the rotation of vault {name} is unfinished", f"drkit keys rotate passphrase {name}")
+            yield finding.replace(subject=f"{RECOVERY_KEY}/rotation/{name}")
+
+        if vault.ssh.jump and name in reachable:
+            finding = _note(f"a new machine needs its own login at {vault.ssh.jump}", "drkit keys check  # there")
+            yield finding.replace(subject=f"{RECOVERY_KEY}/jump/{name}")
 
 
 def _risk(message: str, hint: str) -> Finding:

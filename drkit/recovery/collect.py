@@ -163,8 +163,13 @@ def _digest_settings(config: Config, as_written: Config) -> dict[str, str]:
     for reference in find_secret_references(as_written):
         _remove_setting(document, reference.config_path)
 
-    digests = {CONFIG: _digest(document), "targets": _digest(document.get("targets"))}
-    digests["cluster.name"] = _digest(config.cluster.name)
+    digests = {CONFIG: _digest(document), "cluster.name": _digest(config.cluster.name)}
+
+    # A rebuild brings back the chart's old values, whose targets the adoption may have changed since.
+    values_predate_restore = as_written.cluster.restored_by != config.cluster.restored_by
+    if not values_predate_restore:
+        digests["targets"] = _digest(document.get("targets"))
+
     for name, vault in config.vaults.items():
         digests[f"vaults.{name}.url"] = _digest([vault.url, vault.remote_path, vault.ssh.jump])
     for name, copy in config.copies.items():

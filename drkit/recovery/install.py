@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 def install(opened: OpenedConfiguration, directory: Path) -> Path:
     """Write all files into a new or empty directory, and return its ``drkit.yaml``. Raises as ``extract_files``."""
     file = directory / CONFIG
-    record = opened.record.replace(opened=_digest_files(opened))
+    record = opened.record.replace(opened=_digest_files(opened), continues=opened.sealed.revision)
 
     extract_files({**opened.files, record_file(file).name: record.model_dump_json(indent=2).encode()}, directory)
     recover_risks(opened.config.cluster.name, opened.sealed.accepted_risks)

@@ -68,6 +68,8 @@ class KeyRecord(Value):
     """A random id of this installation. Only one installation at a time publishes its settings."""
     opened: str = ""
     """A digest of the files that this installation was opened from. Empty for the one that has made the key."""
+    continues: str = ""
+    """The ``revision`` of the sealed configuration that it was opened from."""
 
     @property
     def fingerprint(self) -> str:
@@ -225,3 +227,8 @@ def write_record(config_file: Path, record: KeyRecord) -> None:
 def unstored_key_file(config_file: Path, record: KeyRecord) -> Path:
     """Return the file that has the complete key until the user has stored it elsewhere."""
     return config_file.resolve().with_name(f"{record.name}.recovery-key")
+
+
+def draft_file(config_file: Path) -> Path:
+    """Return the file that has the secret of a new key until that key is the current one."""
+    return config_file.resolve().with_suffix(".recovery.next")

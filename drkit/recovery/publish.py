@@ -49,6 +49,12 @@ class Effort(Enum):
     """Read what the vaults have in any case. Another machine may have published since."""
     TAKE_OVER = auto()
     """For the user's own commands: also make this the installation that publishes its settings."""
+    OVERWRITE = auto()
+    """Take over even from an installation whose settings this one has never seen."""
+
+    @property
+    def takes_over(self) -> bool:
+        return self in {Effort.TAKE_OVER, Effort.OVERWRITE}
 
 
 class Publication(Value):
@@ -105,7 +111,8 @@ def publish(site: Site, record: KeyRecord, effort: Effort) -> SealedConfiguratio
 
     Raises:
         WrongKey: the recovery key was replaced, or a changed passphrase does not open its vault.
-        PreflightFailed: the key leads to no configured vault, or a pod has nothing to pass on.
+        PreflightFailed: the key leads to no configured vault, a pod has nothing to pass on, or see
+            ``require_known_settings``.
         DrkitError: a vault cannot be reached. The others have got the configuration.
     """
 
@@ -114,6 +121,15 @@ def publish(site: Site, record: KeyRecord, effort: Effort) -> SealedConfiguratio
 
     with state.exclusive_lock(f"publish-{record.name}", "publishing the configuration", _LOCK_SECONDS, busy):
         return _Publisher(site, record, effort).run()
+
+
+def require_known_settings(sealed: SealedConfiguration, record: KeyRecord) -> None:
+    """Raise ``PreflightFailed`` if another installation has published files that this one was not opened from."""
+    if sealed.files and sealed.machine != record.machine and sealed.revision != record.continues:
+        raise PreflightFailed(
+            "another installation has published its settings and keys since, for example after a rebuild",
+            "get them with `drkit keys open --output DIR`; to replace them with these: drkit keys publish --force",
+        )
 
 
 def retire_key(site: Site, old: KeyRecord, vault: str, successor: str) -> None:
@@ -224,6 +240,9 @@ class _Publisher:
 
     def _next_version(self, newest: _Version) -> _Version:
         old = newest.sealed
+        if self._effort is Effort.TAKE_OVER:
+            require_known_settings(old, self._record)
+
         new = self._with_local_changes(old)
         self._require_access(old, new)
         new = new.replace(borg_keys=read_borg_keys(self._site, new, read_all=self._reads_all_keys))
@@ -240,7 +259,7 @@ class _Publisher:
     def _with_local_changes(self, sealed: SealedConfiguration) -> SealedConfiguration:
         config = self._site.config
         if self._local is not None:
-            if sealed.machine != self._record.machine and self._effort is not Effort.TAKE_OVER:
+            if sealed.machine != self._record.machine and not self._effort.takes_over:
                 _log.info("not publishing these settings: another installation has taken that over")
                 return sealed
             sealed = _with_settings(sealed, self._local, self._record)
@@ -265,7 +284,7 @@ class _Publisher:
             try:
                 open_vaults(self._local.config)[name].info()
             except NoRepository:
-                if self._effort is not Effort.TAKE_OVER:
+                if not self._effort.takes_over:
                     raise
 
     # Writing
@@ -283,6 +302,7 @@ class _Publisher:
                 with open_store(name, vault.repository, self._record) as store:
                     store.write(current.text, expected=present)
             except DrkitError as error:
+                error.add_hint("if the directory of the key is damaged: drkit keys rotate recovery-key")
                 self._errors.append(error)
 
     def _record_outcome(self, current: _Version) -> None:

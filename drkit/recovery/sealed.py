@@ -7,6 +7,7 @@ recovery key alone. So a process that cannot read a secret, such as a pod, passe
 from __future__ import annotations
 
 import base64
+import hashlib
 from typing import Annotated
 
 import pyrage
@@ -81,6 +82,12 @@ class SealedConfiguration(Value):
     accepted_risks: dict[str, Timestamp] = {}
     replaced_by: str = ""
     """The name of the next recovery key. If it is set, there are no files."""
+
+    @property
+    def revision(self) -> str:
+        """Identifies the files. Unlike ``number``, it stays the same when a pod adds a Borg key."""
+        digests = sorted(f"{name} {file.digest}" for name, file in self.files.items())
+        return hashlib.sha256("\n".join(digests).encode()).hexdigest()
 
     def digest_of(self, name: str) -> str:
         """Return the digest of a file, or an empty string if there is no such file."""

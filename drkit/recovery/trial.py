@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 
 from drkit.common import process, state
-from drkit.common.errors import DrkitError, NoRepository, VaultRolledBack, VerificationFailed
+from drkit.common.errors import DrkitError, NoRepository, VaultRolledBack, VerificationFailed, WrongKey
+from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
 from drkit.recovery.check import highest_number
 from drkit.recovery.fetch import OpenedConfiguration
@@ -62,7 +63,7 @@ def try_key(opened: OpenedConfiguration) -> KeyTrial:
     )
 
 
-def require_not_rolled_back(opened: OpenedConfiguration) -> None:
+def require_not_rolled_back(opened: OpenedConfiguration, reporter: Reporter) -> None:
     """Raise ``VaultRolledBack`` if a recovery point was made with a newer configuration.
 
     A vault that does not open is left to the next command, which may use a locked copy instead.
@@ -75,9 +76,13 @@ def require_not_rolled_back(opened: OpenedConfiguration) -> None:
     except DrkitError as error:
         process.check_interrupt()
         _log.info("cannot compare the configuration with the recovery points: %s", error.message)
-        return
+        catalog = Catalog(problems=(error,))
 
     _require_newest(opened, catalog)
+
+    # This is no refusal, because an overwritten Borg key or a single forged point looks the same.
+    if any(isinstance(problem, WrongKey) for problem in catalog.problems):
+        reporter.warn("some backups have other keys: the configuration may have been rolled back past a rotation")
 
 
 def _read_points(opened: OpenedConfiguration) -> Catalog:

@@ -30,6 +30,7 @@ from drkit.config.model import Config
 from drkit.config.secrets import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.config.sections import Secret
 from drkit.recovery.key import read_record
+from drkit.setup.chart.secrets import update_secrets
 from drkit.setup.recovery_key import publish_everywhere
 from drkit.vault import local_state
 from drkit.vault.borg import BorgVault, repository_from_config
@@ -73,6 +74,8 @@ def replace_passphrase(config_file: Path, name: str, reporter: Reporter) -> list
             new = _generate_passphrase(file, pending, setting)
 
         _publish(config_file, reporter)
+        if config.is_remote_control:
+            update_secrets(config_file)  # the pods need both passphrases too
 
         for vault_name, is_changed in is_changed_by_vault.items():
             if is_changed:
@@ -204,6 +207,8 @@ def _change_linked_passphrases(config: Config, name: str, old: str, new: str, re
             after.linked(repository).info()
         except NoRepository:
             _log.info("skipping the repository %s: it does not exist", repository)
+        except VerificationFailed as error:  # a node can damage its repository, which must not stop a rotation
+            reporter.warn(f"the repository {repository} keeps the former passphrase: {error.message}")
 
 
 def _list_linked_repositories(config: Config, vault: BorgVault) -> set[str]:

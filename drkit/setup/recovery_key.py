@@ -1,7 +1,7 @@
 """Make a recovery key, and hand it over to the user: for ``drkit init`` and ``drkit keys``.
 
 The secret of a new key is a *draft* in a file beside ``drkit.yaml``, so an interrupted command continues with the same
-key. The former key works until the new one has opened the vaults, and the user had the chance to store it.
+key. The former key works until the new one has opened the vaults, and the user has stored it.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from drkit.recovery.fetch import FetchRequest, fetch_configuration
 from drkit.recovery.key import (
     KeyRecord,
     RecoveryKey,
+    draft_file,
     generate_secret,
     parse_key,
     read_record,
@@ -37,7 +38,15 @@ from drkit.recovery.key import (
     unstored_key_file,
     write_record,
 )
-from drkit.recovery.publish import Effort, Publication, keep_published, last_publication, publish, retire_key
+from drkit.recovery.publish import (
+    Effort,
+    Publication,
+    keep_published,
+    last_publication,
+    publish,
+    require_known_settings,
+    retire_key,
+)
 from drkit.recovery.sealed import SealedConfiguration, seal, unseal
 from drkit.recovery.store import store_url
 from drkit.recovery.trial import KeyTrial, try_key
@@ -52,14 +61,14 @@ from drkit.vault.ssh_commands import with_key
 _log = logging.getLogger(__name__)
 
 
-def publish_everywhere(site: Site, reporter: Reporter) -> SealedConfiguration:
+def publish_everywhere(site: Site, reporter: Reporter, *, overwrite: bool = False) -> SealedConfiguration:
     """Publish this machine's settings beside the vaults and in each locked copy. A bucket's failure is a warning.
 
     Raises:
         PreflightFailed: there is no recovery key.
         DrkitError: see ``publish``.
     """
-    sealed = publish(site, require_record(site.file), Effort.TAKE_OVER)
+    sealed = publish(site, require_record(site.file), Effort.OVERWRITE if overwrite else Effort.TAKE_OVER)
     _update_copies(site, reporter)
     return sealed
 
@@ -129,11 +138,14 @@ def ensure_recovery_key(file: Path, dialog: Dialog, *, upload: bool) -> Iterator
         yield _stored(record)
 
 
-def make_recovery_key(file: Path, dialog: Dialog, *, upload: bool) -> Iterator[Finding]:
+def make_recovery_key(
+    file: Path, dialog: Dialog, *, upload: bool, stored: RecoveryKey | None = None
+) -> Iterator[Finding]:
     """Make a key, test it as a new machine would use it, and retire the former one. Yield what the user has to know.
 
     Args:
         upload: add its login to the vaults' accounts without asking.
+        stored: the new key as a script has stored it after an earlier call. It takes the place of the paste.
 
     Raises:
         VaultUnreachable: an account refuses the login, and it was not added.
@@ -151,20 +163,26 @@ def make_recovery_key(file: Path, dialog: Dialog, *, upload: bool) -> Iterator[F
     with dialog.working() as progress, progress.task("testing the recovery key"):
         if former:
             _inherit(site, former, record)
-        publish(site, record, Effort.TAKE_OVER)
+        publish(site, record, Effort.OVERWRITE)
         try_key(fetch_configuration(FetchRequest(key=key, vaults=tuple(config.vaults.values())), progress))
 
     key_file = unstored_key_file(file, record)
-    if _hand_over(key, dialog):
+    if stored == key or _hand_over(key, dialog):
+        key_file.unlink(missing_ok=True)
         outcome = _stored(record)
     else:
         state.write_durably(key_file, f"{key.line}\n")
         outcome = Finding(severity=Severity.OK, subject=RECOVERY_KEY, message=f"recovery key: {key_file}")
+        if _usable_record(config, file):
+            message = f"the present key stays valid until you have stored the one in {key_file}"
+            hint = "drkit keys rotate recovery-key --recovery-key STORED_FILE"
+            yield Finding(severity=Severity.WARNING, subject=RECOVERY_KEY, message=message, hint=hint)
+            return
 
     # In the other order, a kill would leave a former key that still works, but gets no more updates.
     remarks = list(_retire(site, former, record)) if former else []
     write_record(file, record)
-    _draft_file(file).unlink()
+    draft_file(file).unlink()
 
     with dialog.working() as progress:
         _update_copies(site, progress)
@@ -174,36 +192,32 @@ def make_recovery_key(file: Path, dialog: Dialog, *, upload: bool) -> Iterator[F
 
 
 def _usable_record(config: Config, file: Path) -> KeyRecord | None:
-    """Return the present key's record, unless it is outdated or a new key is half made."""
+    """Return the present key's record, unless it is outdated."""
     record = read_record(file)
     if record is None or addresses.why_outdated(config, record):
         return None
 
     _remove_finished_draft(file, record)
-    return None if _draft_file(file).exists() else record
-
-
-def _draft_file(file: Path) -> Path:
-    return file.resolve().with_suffix(".recovery.next")
+    return record
 
 
 def _draft_key(config: Config, file: Path) -> RecoveryKey:
     if record := read_record(file):
         _remove_finished_draft(file, record)
-    if not _draft_file(file).exists():
-        state.write_durably(_draft_file(file), f"{generate_secret()}\n")
+    if not draft_file(file).exists():
+        state.write_durably(draft_file(file), f"{generate_secret()}\n")
 
     return _read_draft(file, slug(config.cluster.name))
 
 
 def _read_draft(file: Path, setup: str) -> RecoveryKey:
-    return RecoveryKey(setup, secrets.fetch(Secret(file=_draft_file(file)), "the new recovery key"))
+    return RecoveryKey(setup, secrets.fetch(Secret(file=draft_file(file)), "the new recovery key"))
 
 
 def _remove_finished_draft(file: Path, record: KeyRecord) -> None:
     """Remove the draft of the present key, which a kill in the last moment has left."""
-    if _draft_file(file).exists() and _read_draft(file, record.setup).name == record.name:
-        _draft_file(file).unlink()
+    if draft_file(file).exists() and _read_draft(file, record.setup).name == record.name:
+        draft_file(file).unlink()
 
 
 def _login_line(vault_url: str, record: KeyRecord) -> str:
@@ -234,6 +248,8 @@ def _inherit(site: Site, former: KeyRecord, record: KeyRecord) -> None:
 
     if text := last_publication(former).read().text:
         old = unseal(text, former, "this machine")
+        require_known_settings(old, former)
+
         start = SealedConfiguration(number=old.number, borg_keys=old.borg_keys, accepted_risks=old.accepted_risks)
         last_publication(record).write(Publication(text=seal(start, record)))
 

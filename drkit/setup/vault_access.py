@@ -59,7 +59,7 @@ def authorize_keys(vault: VaultConfig, keys: Path, ask: Callable[[str], bool], *
 
     account = urlsplit(vault.url).netloc
     if not (upload or ask(f"Log in to {account}, and add drkit's restricted keys?")):
-        hint = f"add the lines of {keys} to .ssh/authorized_keys there, or use your own login: drkit init --upload-keys"
+        hint = f"add the lines of {keys} to .ssh/authorized_keys there, or add --upload-keys to use your own login"
         raise VaultUnreachable(f"{account} refused the login", hint)
 
     _upload_keys(vault, keys)

@@ -196,7 +196,7 @@ class _Adoption:
             yield Finding(message=f"the recovery key {reason}", hint="drkit init")
             return
 
-        sealed = publish_everywhere(site, self._reporter)
+        sealed = publish_everywhere(site, self._reporter, overwrite=self._history is not None)
         if sealed.missing:
             message = f"the recovery key would not get {', '.join(sealed.missing)}"
             yield Finding(message=message, hint="drkit keys publish")

@@ -37,6 +37,7 @@ from drkit.config.in_pod import (
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
+from drkit.config.secrets import NEXT_SUFFIX, fetch_beside
 from drkit.config.sections import Server
 from drkit.drill.scenario_files import DIRECTORY as SCENARIO_DIRECTORY
 from drkit.recovery.collect import SIGNING_KEY, read_reference
@@ -169,6 +170,11 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
     for setting, content in _read_keys(config, nodes):
         group = _group_of(config, setting)
         groups[group][secret_key(config, setting)] = content
+
+    for name in config.vaults.keys() - config.derived_vaults.keys():
+        setting = ("vaults", name, "passphrase")
+        if pending := fetch_beside(config.vaults[name].passphrase, NEXT_SUFFIX):  # a rotation is under way
+            groups[_group_of(config, setting)][secret_key(config, setting) + NEXT_SUFFIX] = pending.encode()
 
     groups["signing"][RECOVERY_RECORD_KEY] = _as_json(recovery)
 

@@ -158,6 +158,16 @@ def test_unreadable_setup_names_the_remedy(machine: Installation) -> None:
     assert "helm upgrade" in caught.value.hint
 
 
+def test_next_passphrase_and_recovery_record_go_only_where_their_keys_are(machine: Installation) -> None:
+    (machine.directory / "cluster.passphrase.next").write_text("the next one")
+    groups = machine.collect()
+
+    passphrase = load_as("verify", machine.mount("verify", groups)).vaults["cluster"].passphrase
+    assert secrets.fetch_beside(passphrase, secrets.NEXT_SUFFIX) == "the next one"
+    for secret, group in (("the next one", "cluster"), (require_record(machine.file).seed, "signing")):
+        assert [name for name, entries in groups.items() if secret in str(entries)] == [group]
+
+
 def test_no_secret_is_collected_without_a_recovery_key(machine: Installation) -> None:
     record_file(machine.file).unlink()
     with pytest.raises(PreflightFailed, match="needs a recovery key"):
@@ -183,8 +193,11 @@ def test_pods_check_the_sealed_configuration_and_add_to_it(
         pod.write_text(json.dumps(json.loads(pod.read_text()) | {"fingerprints": "content"}))
         assert findings() == [("note", "the chart's values differ from the published drkit.yaml")]
 
+        pod.write_text(json.dumps(json.loads(pod.read_text()) | {"targets": EVERY_OPTION["targets"]}))
         (pod.parent / KEYS_DIRECTORY / "vaults.cluster.passphrase").write_text("edited")
-        assert findings() == [("error", "the recovery key would not get the current vaults.cluster.passphrase")]
+        assert findings() == [
+            ("error", "the recovery key would not get the current targets, vaults.cluster.passphrase")
+        ]
 
         accepted_risks("shop").write({"one-account": NOON})
         publish(open_site(pod), require_record(pod), Effort.IF_CHANGED)

@@ -19,15 +19,17 @@ from drkit.common.progress import PlainReporter
 from drkit.config.loader import load_config, update_config
 from drkit.recovery.key import SECRET_PREFIX
 from drkit.recovery.publish import keep_published
+from drkit.rehearsal.blank_machine import blank_machine
 from drkit.vault.site import open_site
 from drkit_lab.packages import ensure_conda_programs
 from drkit_lab.storage_box_server import run_storage_box
 from tests.support.recovery_key import CREATE_KEY, PasswordManager, create_recovery_key, take_recovery_key
 from tests.support.runbooks import Block, document
-from tests.support.site import BORG, DRKIT, PASSPHRASE, Site
+from tests.support.site import BORG, DRKIT, PASSPHRASE, Site, finish
 from tests.support.terminal import converse
 from tests.support.vault.run_key_rotation import kill_rotation_at
 from tests.support.volume_site import SOURCE, volume_site
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -201,6 +203,39 @@ def test_wrong_or_unset_secret_does_not_replace_the_published_one(
 
 
 @pytest.mark.hours
+def test_scheduler_publishes_an_edit_before_the_next_backup(site: Site, key: Path, new_machine: NewMachine) -> None:
+    def edit_and_wait(seconds: int) -> None:
+        before = stored_file(site).read_bytes()
+        update_config(site.config, {("stall_timeout",): seconds})
+        until(lambda: stored_file(site).read_bytes() != before, 300, 0.5)
+
+    scheduler = site.start("schedule", "run")
+    try:
+        edit_and_wait(500)  # the scheduler may see this one at its start
+        edit_and_wait(600)
+    finally:
+        scheduler.terminate()
+        finish(scheduler)
+
+    assert load_config(opened(new_machine(), key).path / ".config/drkit/drkit.yaml").stall_timeout == 600
+
+
+@pytest.mark.hours
+def test_rehearsal_reads_what_the_key_would_read(site: Site, key: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    key.unlink()
+    for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, site.env()[name])
+
+    with blank_machine(open_site(site.config), from_vault="") as machine:
+        assert machine.untested == ()
+        assert machine.site.read_catalog().points
+
+    shutil.rmtree(site.path / "vault-recovery")
+    with blank_machine(open_site(site.config), from_vault="") as machine:
+        assert "would find no configuration" in str(machine.untested)
+
+
+@pytest.mark.hours
 def test_accepted_risks_outlive_the_state_directory(site: Site, key: Path, new_machine: NewMachine) -> None:
     accepted = "(accepted: onsite/databases)"
     site.run("accept", "risk/onsite/databases")
@@ -225,7 +260,11 @@ def test_second_machine_publishes_only_after_it_has_taken_over(site: Site, key: 
     second.run("keys", "publish")
     update_config(site.config, {("stall_timeout",): 600})
     site.run("backup")
+    assert "another installation" in site.run("keys", "publish", expect=16).err
     assert published_timeout() == 500
+
+    site.run("keys", "publish", "--force")
+    assert published_timeout() == 600
 
 
 @pytest.mark.hours
@@ -235,7 +274,8 @@ def test_new_key_is_pasted_back_and_retires_the_lost_one(site: Site, key: Path, 
 
     end_of_input = "\x04"
     assert converse(rotate, [("Paste it", end_of_input)], site.env())[0] != 0
-    assert key_risks(site) == ""
+    assert key_risks(site) == "a new recovery key is unfinished"
+    assert "stays valid" in site.run(*CREATE_KEY).out
     site.run("keys", "check", f"--recovery-key={key}")
 
     mistakes = [("Paste it", "a typo"), ("Paste it", key.read_text().strip())]
@@ -252,6 +292,9 @@ def test_new_key_is_pasted_back_and_retires_the_lost_one(site: Site, key: Path, 
     assert "database/shop" in screen
     assert secret not in screen + blank.run("restore", "--to=here", f"--recovery-key={manager.key}", expect=2).err
     assert not (blank.path / ".config").exists()
+
+    site.run(*CREATE_KEY, f"--recovery-key={create_recovery_key(site)}")  # as a script does it
+    assert key_risks(site) == ""
 
 
 @pytest.mark.hours
@@ -291,6 +334,15 @@ def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_dat
         site.run("keys", "check", f"--recovery-key={stored}")
         assert key_risks(site) == ""
         assert not file.exists()
+
+        # The user appends a new host key, and leaves the old line.
+        box.stop()
+        shutil.copy(box.key, box.directory / "host_key")
+        shutil.copy(box.key.with_suffix(".pub"), box.directory / "host_key.pub")
+        box.restart()
+        with (site.path / "known_hosts").open("a") as lines:
+            lines.write(f"[127.0.0.1]:{box.port} {box.key.with_suffix('.pub').read_text()}")
+        assert "the host key has changed" in key_risks(site)
 
 
 @pytest.mark.hours
