@@ -55,6 +55,8 @@ def _serve(config: Config, file: Path, log: Log) -> None:
     context = create_context(config, file, log)
 
     jobs = configured_jobs(config, file)
+    context.store.forget_unscheduled(config, jobs)
+
     short_jobs = [job for job in jobs if not job.is_cronjob]
     cronjob_runners = [JobRunner(job, context) for job in jobs if job.is_cronjob]
     watcher = _CronJobWatcher(config, cronjob_runners, context)

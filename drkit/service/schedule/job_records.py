@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -26,7 +27,7 @@ from drkit.common.retries import Backoff
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
+from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, KINDS, WAL_LAG, JobHealth, JobOutcome, health_after
 from drkit.service.schedule.job_queue import JobQueue, schedule_dir
 from drkit.service.schedule.jobs import (
     CronSchedule,
@@ -264,6 +265,16 @@ class JobStore:
                 records[job] = record
 
         return records
+
+    def forget_unscheduled(self, config: Config, jobs: Iterable[ScheduledJob]) -> None:
+        """Remove the records of all but these jobs. A job that is switched on again has then missed no runs."""
+        possible = {*KINDS, *(f"{BACKUP}/{vault}" for vault in config.vaults)}
+        in_use = {BACKUP, *(job.name for job in jobs)}  # the backup of everything has no schedule of its own
+
+        for job, record in self.all(possible - in_use).items():
+            if record.running is None:
+                with suppress(OSError):
+                    self._file(job).remove()
 
     def _file(self, job: str) -> StateFile[JobRecord | None]:
         stem = job.replace("/", ".")

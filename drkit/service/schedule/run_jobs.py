@@ -79,6 +79,8 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
                 _archiving_if_configured(current, log),
                 supervise_console(current.config, current.file, log),
             ):
+                current.context.store.forget_unscheduled(current.config, current.jobs)
+
                 names = [job.name for job in current.jobs]
                 log.emit(LogLevel.INFO, f"scheduled {len(names)} jobs: {', '.join(names)}")
 

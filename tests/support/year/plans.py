@@ -77,14 +77,17 @@ class Day:
 
 def plan_few_days() -> list[Day]:
     """Return one event of each kind, in as few days as possible."""
-    short_retention = {"vaults.cluster.keep": {"within": 0, "daily": 1, "weekly": 0}}
+    last_edit = {
+        "vaults.cluster.keep": {"within": 0, "daily": 1, "weekly": 0},
+        "schedule.verify": _DEFAULT_SCHEDULE["schedule.verify"],
+    }
 
     return [
         Day(edit={"schedule.reap": None}, install="blog", kill=Kill("backup/databases", "put", 3)),
         Day(edit={**_THIN_SCHEDULE, "schedule.prune": "30 4 * * *"}, is_vault_away=True),
         Day(),
         Day(delete="blog", rotate=_ROTATIONS),
-        Day(edit=short_retention, kill=Kill("prune", COMPACTION, 3), frees_space=True, restores=True),
+        Day(edit=last_edit, kill=Kill("prune", COMPACTION, 3), frees_space=True, restores=True),
     ]
 
 
