@@ -145,13 +145,17 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
     def report_wait(holder: str) -> None:
         reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}")
 
-    with state.exclusive_lock(f"vault-{vault.identity}", purpose, wait, locked_error, report_wait):
+    with state.exclusive_lock(_lock_name(vault), purpose, wait, locked_error, report_wait):
         yield
 
 
 def is_vault_locked(vault: Vault) -> bool:
     """Return whether a process on this machine is inside ``acquire_vault_lock``."""
-    return state.lock_holder(f"vault-{vault.identity}") is not None
+    return state.lock_holder(_lock_name(vault)) is not None
+
+
+def _lock_name(vault: Vault) -> str:
+    return f"vault-{vault.identity}"
 
 
 def borg_cache_dir(identity: str) -> Path:

@@ -17,6 +17,7 @@ Nothing here sends or stores anything. The notifier calls ``alerts_from_event`` 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import datetime
@@ -312,7 +313,18 @@ def alerts_from_status(status: ClusterStatus, reported: SentAlerts) -> Observati
     active_keys = {alert.subject for alert in active}
 
     resolved_keys = [key for key in reported if key not in active_keys and _was_checked(key, status)]
-    return Observation(list(_attribute_to_outage(active, reported)), resolved_keys)
+    unexplained = [alert for alert in active if not _was_named_by_its_job(alert, reported, active_keys)]
+    return Observation(list(_attribute_to_outage(unexplained, reported)), resolved_keys)
+
+
+def _was_named_by_its_job(alert: Finding, reported: SentAlerts, active_keys: Collection[str]) -> bool:
+    """Return whether the message of a backup job that still fails has named the alert's source already."""
+    topic, _, source = alert.subject.partition("/")
+    if topic != "source":
+        return False
+
+    messages = [sent.text for key, sent in reported.items() if key.startswith(f"job/{BACKUP}") and key in active_keys]
+    return any(source in re.split(r",? ", message) for message in messages)
 
 
 def _attribute_to_outage(alerts: Sequence[Finding], reported: SentAlerts) -> Iterator[Finding]:
