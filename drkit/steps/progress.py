@@ -14,7 +14,7 @@ from drkit.steps.base import Step, StepCategory
 
 _PHASES = {
     StepCategory.MACHINES: "preparing the machines",
-    StepCategory.CLUSTER: "starting the cluster",
+    StepCategory.CLUSTER: "preparing the cluster",
     StepCategory.OBJECTS: "restoring the Kubernetes objects",
     StepCategory.DATA: "loading the data",
     StepCategory.VERIFICATION: "comparing with the backup",
