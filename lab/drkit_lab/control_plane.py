@@ -38,7 +38,7 @@ _API_SERVER: Final = "kube-apiserver"
 _CONTROLLER_MANAGER: Final = "kube-controller-manager"
 
 _CERTIFICATE: Final = "tls/apiserver.crt"
-"""The API server generates this certificate at startup."""
+"""The API server generates this certificate at startup. The file is complete once its key appears beside it."""
 _ADMINISTRATORS: Final = "system:masters"
 _ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
 
@@ -104,7 +104,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         processes.start(_API_SERVER)
 
         certificate = directory / _CERTIFICATE
-        _wait_until(certificate.exists, processes)
+        _wait_until(certificate.with_suffix(".key").exists, processes)
         access = ApiAccess(
             server=f"https://127.0.0.1:{ports.api_server}",
             authority=certificate.read_bytes(),
