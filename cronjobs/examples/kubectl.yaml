@@ -256,11 +256,7 @@ metadata:
     app.kubernetes.io/component: volume
 spec:
   podSelector: {}
-  policyTypes: [Ingress, Egress]
-  egress:
-    - ports: [{port: 53, protocol: UDP}, {port: 53}]
-    - ports:
-        - port: 23
+  policyTypes: [Ingress, Egress] # no connection at all: the data passes through the exec stream of drkit's pod
 
 ---
 # Source: drkit/templates/roles.yaml
@@ -385,7 +381,7 @@ data:
           }
         ],
         "ssh": {
-          "key": "~/.ssh/id_ed25519",
+          "key": "docfast.node-key",
           "user": "root"
         },
         "token": {
@@ -409,11 +405,6 @@ data:
           "file": "hcloud.token"
         },
         "watchdog": "k3s-mgr"
-      },
-      "escrow": {
-        "recipients": [
-          "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"
-        ]
       },
       "health": [
         {
@@ -482,8 +473,7 @@ data:
             "key": "cluster.ssh-key",
             "known_hosts": "known_hosts",
             "prune_key": "cluster.prune-key",
-            "space_key": "vaults.space-key",
-            "volume_key": "cluster.volume-key"
+            "space_key": "vaults.space-key"
           },
           "url": "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster"
         },
@@ -896,7 +886,7 @@ spec:
         app.kubernetes.io/component: service
         drkit.dev/state: shared
       annotations:
-        checksum/config: 129ab7b0caadabf994407a38b4dc1955d322b7ce5f1a5752c19677ebd1a32bac
+        checksum/config: 1e67d03f8d4e4caf26b6f73a7e37b75f2ad2f9be4de4279e45b52c2638e152c0
         kubectl.kubernetes.io/default-container: drkit
         prometheus.io/scrape: "true"
         prometheus.io/port: "9090"
@@ -989,7 +979,8 @@ spec:
               - secret: {name: drkit-cluster}
               - secret: {name: drkit-signing}
               - secret: {name: drkit-nodes}
-              - secret: {name: drkit-provider}
+              - secret: {name: drkit-targets}
+              - secret: {name: drkit-rehearsals}
               - secret: {name: drkit-service}
               - secret: {name: drkit-copies}
         - {name: state, persistentVolumeClaim: {claimName: drkit-state}}
@@ -1291,7 +1282,7 @@ spec:
                   - secret: {name: drkit-cluster}
                   - secret: {name: drkit-signing}
                   - secret: {name: drkit-nodes}
-                  - secret: {name: drkit-provider}
+                  - secret: {name: drkit-drills}
             - {name: state, persistentVolumeClaim: {claimName: drkit-state}}
             - {name: tmp, emptyDir: {sizeLimit: 20Gi}}
 ---
@@ -1395,7 +1386,7 @@ spec:
                   - secret: {name: drkit-cluster}
                   - secret: {name: drkit-signing}
                   - secret: {name: drkit-nodes}
-                  - secret: {name: drkit-provider}
+                  - secret: {name: drkit-drills}
             - {name: state, emptyDir: {sizeLimit: 2Gi}}
             - {name: tmp, emptyDir: {sizeLimit: 20Gi}}
 ---

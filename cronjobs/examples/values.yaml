@@ -3,14 +3,14 @@
 cluster:
   name: docfast
   kubeconfig: ~/.kube/config
-  ssh: {user: root, key: ~/.ssh/id_ed25519}
+  ssh: {user: root, key: docfast.node-key}
   servers: [{name: k3s-mgr, address: 192.0.2.1}]
   token: {file: docfast.read-token}
 vaults:
   cluster:
     url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster
     passphrase: {file: cluster.passphrase}
-    ssh: {key: cluster.ssh-key, volume_key: cluster.volume-key, prune_key: cluster.prune-key, space_key: vaults.space-key, known_hosts: known_hosts}
+    ssh: {key: cluster.ssh-key, prune_key: cluster.prune-key, space_key: vaults.space-key, known_hosts: known_hosts}
     schedule: "0 3 * * *"
   databases:
     url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/databases
@@ -33,8 +33,6 @@ schedule:
 notify:
   urls: [{file: docfast.notify-url}]
   ping: {backup: {file: docfast.ping-url}}
-escrow:
-  recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]
 targets:
   new-cluster: {provider: hetzner, token: {file: hcloud.token}}
 kubernetes:

@@ -41,6 +41,7 @@ from drkit.config.model import Config
 from drkit.interfaces.linked_source import LinkedSource
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import InventoryReport
+from drkit.recovery.publish import published_number
 from drkit.vault.base import VaultListing
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry
@@ -80,6 +81,8 @@ class BackupOutcome:
     unsealed: Mapping[str, DrkitError] = field(default_factory=dict)
     shrinkage: tuple[Finding, ...] = ()
     """Losses that the user has not accepted, found by this run or by earlier ones."""
+    news: tuple[Finding, ...] = ()
+    """One message if an application was deleted."""
 
     @property
     def complete(self) -> bool:
@@ -198,6 +201,7 @@ def _store_and_seal(
         with point.removed_if_interrupted(ready):
             entries = point.store_sources(ready, failed)
             draft = point.describe(entries, inventory, before_undo=before_undo)
+            draft = draft.replace(configuration=published_number(site))
             if manual is not None:
                 draft = manual.mark(draft)
 
@@ -447,7 +451,7 @@ class _NewPoint:
             self._seal_in(name, review.descriptor, seal)
 
         unsealed = sealing.seal_vaults(used_vaults, seal_vault, self._reporter)
-        return BackupOutcome(review.descriptor, unsealed, review.shrinkage)
+        return BackupOutcome(review.descriptor, unsealed, review.shrinkage, review.news)
 
     def _review_and_sign(
         self, draft: Descriptor, signer: Signer, used_vaults: Mapping[str, PreparedVault]

@@ -33,13 +33,13 @@ def init(
     database: Annotated[str, typer.Option(metavar="NAME", help=_DATABASE_HELP)] = "",
     kubeconfig: Annotated[Path | None, typer.Option(help=_KUBECONFIG_HELP)] = None,
     ssh_user: Annotated[str, typer.Option(help="SSH user for the nodes.")] = "root",
-    ssh_key: Annotated[Path | None, typer.Option(help="Private key. Default: the one in ~/.ssh that works.")] = None,
+    ssh_key: Annotated[Path | None, typer.Option(help="Your key, used once to install drkit's.")] = None,
     ssh_known_hosts: Annotated[Path | None, typer.Option(help="Default: ~/.ssh/known_hosts.")] = None,
     ssh_port: Annotated[int | None, typer.Option(min=1, max=65535, help="SSH port of the nodes.")] = None,
     vault: Annotated[str, typer.Option(metavar="URL", help="Where to store backups: ssh://… or a directory.")] = "",
     trust_host_key: Annotated[str, typer.Option(metavar="SHA256:…", help="The vault's host key.")] = "",
     upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add drkit's keys to the vault's host.")] = False,
-    offsite: Annotated[bool, typer.Option("--offsite", help="This machine is only for backups.")] = False,
+    offsite: Annotated[bool, typer.Option("--offsite", help="Accept the risk of a vault on this machine.")] = False,
     skip_volume: Annotated[
         list[str] | None, typer.Option(metavar="NS/NAME", help="A volume that needs no backup.")
     ] = None,
@@ -60,8 +60,8 @@ def init(
 ) -> None:
     """Set up backups of a cluster or of one PostgreSQL database.
 
-    Writes drkit.yaml, backs up, tests a restore, exports the keys, sends a test message, installs the schedule, and
-    shows the status. Run it again to add what is missing. Stores $HCLOUD_TOKEN, $NOTIFY_URL (an Apprise URL) and
+    Writes drkit.yaml, backs up, tests a restore, makes the recovery key, sends a test message, installs the schedule,
+    and shows the status. Run it again to add what is missing. Stores $HCLOUD_TOKEN, $NOTIFY_URL (an Apprise URL) and
     $PING_URL (a dead man's switch) in files; on a terminal, asks for them. Also stores $CLOUDFLARE_API_TOKEN.
     """
     from drkit.cli.init_dialog import TerminalDialog, show_result
@@ -87,7 +87,6 @@ def init(
         choices=SetupChoices(
             offsite=offsite,
             external_schedule=external,
-            ssh_key=login.key,
             skip_volumes=tuple(skip_volume or ()),
             spares=tuple(spare or ()),
             dns_command=dns_command,

@@ -10,10 +10,11 @@ from dataclasses import dataclass
 import typer
 
 from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
+from drkit.cli.status_output import print_status
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import printable, printable_message
-from drkit.service.status.report import render_applications, render_status_text
+from drkit.service.status.report import render_applications
 from drkit.setup.discover import (
     DiscoveredCluster,
 )
@@ -60,6 +61,9 @@ class TerminalDialog:
         else:
             print_line(item)
 
+    def reveal(self, secret: str) -> None:
+        typer.echo(f"\n{secret}\n")
+
     def working(self) -> AbstractContextManager[Reporter]:
         return reporter()
 
@@ -78,7 +82,9 @@ def show_result(result: InitResult, *, as_json: bool) -> None:
     if result.status is None:
         print_lines(render_applications(result.applications))
     else:
-        print_lines(["", *render_status_text(result.status, brief=True)])
+        print_lines(render_applications(result.status.applications))
+        print()
+        print_status(result.status, brief=True)
 
     if result.next_step:
         print_line(f"next: {result.next_step}")
@@ -102,8 +108,6 @@ def _format_discovery(discovery: DiscoveredCluster) -> Iterator[str]:
         role = "server" if node.is_server else "agent"
         login = "" if discovery.ssh_error(node) else ", SSH works"
         yield f"{role}: {node.name} at {node.address}{login}"
-    if discovery.machines and discovery.login.key:
-        yield f"SSH key: {discovery.login.key}"
 
     for cluster, databases in discovery.postgres.items():
         yield f"PostgreSQL: {cluster}: {', '.join(databases) or 'databases unknown'}"

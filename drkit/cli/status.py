@@ -14,7 +14,6 @@ from drkit.cli.common import (
     handle_errors,
     is_verbose,
     print_line,
-    print_lines,
     reporter,
     show_json,
     write_report,
@@ -52,6 +51,7 @@ def status(
 
     With --verbose, also shows every source, vault, drill, restore and job. With the chart, a kubeconfig is enough.
     """
+    from drkit.cli.status_output import print_status
     from drkit.service.in_cluster.remote_history import read_remote_status
     from drkit.service.status import report
     from drkit.service.status.run import read_status
@@ -74,7 +74,7 @@ def status(
     if as_json:
         show_json(result)
     else:
-        print_lines(report.render_status_text(result, brief=not is_verbose()))
+        print_status(result, brief=not is_verbose())
 
     if result.is_alarm:
         raise typer.Exit(NOT_SAFE)
@@ -168,9 +168,9 @@ def notify(
 ) -> None:
     """Send notifications about new and resolved problems.
 
-    Run this from cron if you do not use drkit's scheduler. A problem is reported when it appears, daily while it lasts,
-    and when it is resolved. An unreachable vault counts as a problem, not as an error. Recipients are configured under
-    `notify` in drkit.yaml.
+    Run this from cron if you do not use drkit's scheduler. A problem is reported when it appears, weekly while it
+    lasts, and when it is resolved. An unreachable vault counts as a problem, not as an error. Recipients are configured
+    under `notify` in drkit.yaml.
     """
     from drkit.common.clock import SystemClock
     from drkit.service.monitor.notifier import Notifier

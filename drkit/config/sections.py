@@ -86,8 +86,6 @@ class VaultSsh(Model):
     """A key that is not append-only, with which ``drkit prune`` frees space. It can delete the vault."""
     space_key: Path | None = None
     """A key restricted to ``df -m .``, with which drkit reads the fill level. Vaults may share it."""
-    volume_key: Path | None = None
-    """A key that can only append to the volumes' repositories. Without it, their data passes through this machine."""
     known_hosts: Path | None = None
     """The file with the vault's host key. Default: ``~/.ssh/known_hosts``."""
     jump: str | None = None
@@ -108,6 +106,10 @@ VaultNames = Annotated[list[VaultName], Field(min_length=1)]
 """The vaults that a source is stored in. Each gets an independent archive."""
 
 
+PUBLIC_KEY = r"^(sk-)?(ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp\d+)(@openssh\.com)? [A-Za-z0-9+/=]+( .*)?$"
+"""A line of authorized_keys without options."""
+
+
 class ClusterConfig(Model):
     """The cluster that is backed up."""
 
@@ -116,7 +118,9 @@ class ClusterConfig(Model):
     kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
     """A file, ``ssh`` for a k3s server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
     ssh: SshConfig = SshConfig()
-    """The SSH login for all nodes."""
+    """The SSH login for all nodes. ``drkit init`` creates its key, and installs it on them."""
+    owner_keys: list[Annotated[str, Field(pattern=PUBLIC_KEY)]] = []
+    """Public SSH keys that may also log in to the machines that a rebuild creates. ``drkit init`` adds yours."""
     servers: list[Server] = []
     """The nodes that run a k3s server, which form the control plane. Other nodes are discovered through the API."""
     agents: list[Server] = []
@@ -171,12 +175,10 @@ class RetentionPolicy(Model):
 
 
 class StorageBoxTokens(Model):
-    """Tokens of the Hetzner project that contains a vault's Storage Box."""
+    """Access to the Hetzner project that contains a vault's Storage Box."""
 
     token: Secret | None = None
-    """Read-only, for ``status`` and ``check``. Without it, drkit tries ``cluster.token``."""
-    prune_token: Secret | None = None
-    """Read & Write, for a snapshot before each ``prune``. It can delete all backups: keep it off the backup machine."""
+    """Read-only. ``status`` watches the snapshots with it. Without it, drkit tries ``cluster.token``."""
 
 
 class VaultConfig(Model):
@@ -192,8 +194,6 @@ class VaultConfig(Model):
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
     """The Borg program on the remote machine, such as ``borg-1.4``."""
-    offsite: bool = False
-    """Tells ``drkit status`` that a vault on this machine survives the loss of what is backed up."""
     schedule: Cron | None = None
     """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()
@@ -388,21 +388,14 @@ class DrillsConfig(Model):
         return self
 
 
-class EscrowConfig(Model):
-    """The encrypted file with all keys that ``drkit keys export`` writes."""
-
-    recipients: list[Annotated[str, Field(pattern=r"^(age1[0-9a-z]+|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?)$")]] = []
-    """The age or SSH public keys whose owners can decrypt the bundle, as in ``age -r``."""
-
-
 class NotifyConfig(Model):
     """Notification settings. The URLs are secrets, because most contain a token."""
 
     urls: list[Secret] = []
     """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
     events: list[Literal["failure", "recovery", "missed", "new"]] = ["failure", "recovery", "missed", "new"]
-    """The events to report: a failure, the recovery from one, a missed run, and the first backup of something new."""
-    remind: Seconds = 86400.0
+    """The events to report: a failure, the recovery from one, a missed run, and a new or deleted application."""
+    remind: Seconds = 7 * 86400.0
     """The interval between reminders of an ongoing failure."""
     ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}
     """URLs of dead man's switches such as healthchecks.io, by job name or job kind."""

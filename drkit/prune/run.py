@@ -17,14 +17,13 @@ from typing import NamedTuple
 
 from pydantic import computed_field
 
-from drkit.backup.linked_repositories import prune_linked, require_linked_archives
+from drkit.backup.linked_repositories import prune_linked, release_linked, require_linked_archives
 from drkit.backup.prepare_vaults import orphaned_archives
 from drkit.common.clock import Clock
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Confirm, Reporter
 from drkit.common.text_format import format_size
 from drkit.common.values import Value
-from drkit.providers.hetzner import storage_box
 from drkit.prune.survey_vaults import VaultSurvey, damage_error, survey_vaults
 from drkit.prune.working_space import StorageChange, working_space
 from drkit.sources.kinds import continuous_archives, expected_sources
@@ -116,11 +115,13 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
     with working_space(site, clock, reporter) as space:
         with site.lock_vaults(site.vaults, "drkit prune", reporter):
             decision = _decide(site, clock, reporter, update_state=True)
+            removed = {name: result.removed for name, result in decision.points.items()}
+            release_linked(site, decision.survey.catalog.points, removed)
+
             space.make_room()
             freed = _prune_vaults(site, decision, reporter)
 
         # Each linked repository has a lock of its own.
-        removed = {name: result.removed for name, result in decision.points.items()}
         freed_linked = prune_linked(site, decision.survey.catalog.points, removed, decision.now, reporter)
 
     results = {
@@ -150,14 +151,16 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
             now = clock.now()
             _require_safe_to_drop(site, point, points, now, reporter)
 
+            removed = {vault: [point_id] for vault in site.vaults}
+            release_linked(site, points, removed)
+
             space.make_room()
-            _snapshot_storage_boxes(site, survey, now, reporter)
             listed = {other.id for other in points}
             for vault in site.vaults:
                 if vault in point.vaults or point.entries_in(vault):
                     _remove_points(site, survey, vault, [point_id], listed, now, reporter)
 
-        prune_linked(site, points, {vault: [point_id] for vault in site.vaults}, now, reporter)
+        prune_linked(site, points, removed, now, reporter)
 
     return point_id
 
@@ -290,7 +293,6 @@ def _require_dispensable(point: Point, points: Sequence[Point], configured: sele
 def _prune_vaults(site: Site, decision: _Decision, reporter: Reporter) -> dict[str, int | None]:
     """Return the result of ``Vault.compact`` by vault."""
     survey = decision.survey
-    _snapshot_storage_boxes(site, survey, decision.now, reporter)
 
     for name, archives in decision.expired.items():
         site.vaults[name].delete(archives)
@@ -309,12 +311,6 @@ def _with_freed(vault: str, result: PruneResult, compactions: Sequence[int | Non
         reporter.warn(f"vault {vault} is append-only and will fill up: set ssh.prune_key to a key that may delete")
 
     return result.replace(freed=sum(count or 0 for count in compactions), is_append_only=is_append_only)
-
-
-def _snapshot_storage_boxes(site: Site, survey: VaultSurvey, now: datetime, reporter: Reporter) -> None:
-    """Snapshot each Storage Box that has a ``prune_token``. This also deletes older snapshots that drkit took."""
-    used_vaults = [name for name, listing in survey.listings.items() if listing.archives]
-    storage_box.snapshot_before_pruning(site.config, used_vaults, now, reporter)
 
 
 def _remove_points(

@@ -1,7 +1,7 @@
 """The steps of ``drkit init`` that add to a new or an existing ``drkit.yaml`` what a safe setup needs.
 
-Each ``add_…`` function can be repeated, and keeps the user's own settings. It is a generator: it works while it is
-consumed, and yields a message for the user about what it has added. ``protect.py`` runs them in order. Each one loads
+Each ``add_…`` function can be repeated, and keeps the user's own settings. Most are generators: they work while they
+are consumed, and yield a message about what they have added. ``protect.py`` runs them in order. Each one loads
 the file again, because ``update_config`` changes the file on disk, and not a ``Config`` that was loaded earlier.
 """
 
@@ -10,34 +10,37 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
-import pyrage
-
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import state
-from drkit.common.errors import ConfigurationError, UsageError
+from drkit.common.clock import SystemClock
+from drkit.common.errors import ConfigurationError, ProviderFailed, UsageError
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated
-from drkit.config import loader, secrets
+from drkit.config import loader
 from drkit.config.dns_section import CLOUDFLARE, DnsAccount
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
-from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
-from drkit.escrow.export_bundle import generated_key_path
+from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, ClusterConfig, Secret
 from drkit.providers.dns_zones import open_zones
 from drkit.providers.hetzner import project
+from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.monitor.channels import AppriseServices, register_url_secrets
 from drkit.service.monitor.job_events import BACKUP
-from drkit.setup.checks.hetzner import probe_token
+from drkit.service.status.accepted_risks import record_acceptance
+from drkit.service.status.jobs import EXTERNAL_SCHEDULE
+from drkit.service.status.storage_location import ONSITE
 from drkit.setup.config_file import BACKUP_SCHEDULES
 from drkit.setup.discover import (
+    DNS_READ_TOKEN_VARIABLE,
     DNS_TOKEN_VARIABLE,
     PLACEHOLDER_VAULT_URL,
     READ_TOKEN_VARIABLE,
@@ -67,7 +70,6 @@ class SetupChoices:
     offsite: bool = False
     """Whether this machine is only for backups, so that a vault on its disk is not lost with the cluster."""
     external_schedule: bool = False
-    ssh_key: Path | None = None
     skip_volumes: tuple[str, ...] = ()
     spares: tuple[str, ...] = ()
     """The addresses of existing machines on which to rebuild the cluster, one for each node."""
@@ -77,7 +79,8 @@ class SetupChoices:
     """A Hetzner Cloud token that may write. ``read_token`` is a read-only one for the backups."""
     read_token: str = field(default="", repr=False)
     dns_token: str = field(default="", repr=False)
-    """A token of Cloudflare that may edit DNS records."""
+    """A token of Cloudflare that may edit DNS records. ``dns_read_token`` is a read-only one for the chart."""
+    dns_read_token: str = field(default="", repr=False)
     notify_url: str = field(default="", repr=False)
     ping_url: str = field(default="", repr=False)
     """The dead man's switch: a service that backups ping, and that alerts the user if the pings stop."""
@@ -99,7 +102,6 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
             raise UsageError(f"--vault: {file} already uses {old.url}", "for another setup, add --config FILE")
 
         changes["vaults", name, "url"] = urls[name]
-        changes["vaults", name, "offsite"] = None
         changes["vaults", name, "ssh"] = vault_login(name) if location.startswith("ssh://") else None
 
     if old_vaults:
@@ -113,15 +115,11 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
             yield f"vault {name}: {urls[name]}; earlier backups stay in {old.url}"
 
 
-def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
-    """Add the user's simple choices, the schedules, and a key for the escrow bundle."""
+def add_basics(file: Path, choices: SetupChoices) -> None:
+    """Add the user's simple choices, and the schedules."""
     config = load_config(file)
     changes = Changes()
 
-    if choices.offsite:
-        changes |= {("vaults", name, "offsite"): True for name in config.vaults if name not in config.derived_vaults}
-    if choices.ssh_key and config.cluster.is_configured and not config.cluster.ssh.key:
-        changes["cluster", "ssh", "key"] = str(choices.ssh_key)
     if choices.skip_volumes:
         distinct_claims = dict.fromkeys((*config.skip_volumes, *choices.skip_volumes))
         changes[("skip_volumes",)] = list(distinct_claims)
@@ -131,21 +129,22 @@ def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     elif not config.schedule.external:
         changes |= {("vaults", name, "schedule"): BACKUP_SCHEDULES[name] for name in config.unscheduled_vaults}
 
-    if not config.escrow.recipients:
-        key_file = generated_key_path(config, file)
-        changes["escrow", "recipients"] = [_make_escrow_key(key_file)]
-        yield f"key for the escrow bundle: {key_file}"
-
     update_config(file, changes)
 
 
-def _make_escrow_key(key_file: Path) -> str:
-    """Return the public key. An existing private key is kept, because it may open earlier bundles."""
-    if not key_file.exists():
-        state.write_durably(key_file, f"{pyrage.x25519.Identity.generate()}\n")
+def accept_chosen_risks(file: Path, choices: SetupChoices) -> Iterator[str]:
+    """Accept the risks that ``--offsite`` and ``--external-schedule`` state, as ``drkit accept`` does."""
+    config = load_config(file)
 
-    identity = pyrage.x25519.Identity.from_str(secrets.fetch(Secret(file=key_file), "escrow key"))
-    return str(identity.to_public())
+    names = []
+    if choices.offsite:
+        names += [f"{ONSITE}/{name}" for name in config.vaults if name not in config.derived_vaults]
+    if choices.external_schedule:
+        names.append(EXTERNAL_SCHEDULE)
+
+    if names:
+        record_acceptance(config.cluster.name, names, SystemClock().now())
+        yield f"accepted risks: {', '.join(names)}"
 
 
 def check_notify_url(url: str) -> None:
@@ -175,6 +174,15 @@ def check_token(config: Config, token: str) -> None:
     _require_project(TOKEN_VARIABLE, token, nodes)
 
 
+def check_read_token(cluster: ClusterConfig, token: str) -> None:
+    """Raise ``DrkitError`` unless the token can read the cluster's Hetzner project, and cannot change it."""
+    _, can_write = probe_token(register_secret(token), READ_TOKEN_VARIABLE, needs_write=False)
+    if can_write:
+        raise ConfigurationError(f"{READ_TOKEN_VARIABLE}: the token can write", "use one with the permission Read")
+
+    _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)))
+
+
 def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
     """Store the URLs in files, where the scheduler finds them. They replace those of an earlier ``drkit init``."""
     config = load_config(file)
@@ -182,7 +190,7 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
 
     if url := choices.notify_url:
         check_notify_url(url)  # an invalid URL would stop the scheduler
-        stored = _store(file, f"{prefix}.notify-url", url)
+        stored = store_secret(file, f"{prefix}.notify-url", url)
         others = [item for item in _written(file, "notify", "urls") if item not in (stored, {"env": "NOTIFY_URL"})]
         update_config(file, {("notify", "urls"): [*others, stored]})
         if "failure" not in config.notify.events:
@@ -191,7 +199,7 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
 
     if url := choices.ping_url:
         check_ping_url(url)
-        stored = _store(file, f"{prefix}.ping-url", url)
+        stored = store_secret(file, f"{prefix}.ping-url", url)
         update_config(file, {("notify", "ping", BACKUP): stored})
         yield f"stored: {stored['file']}"
 
@@ -207,7 +215,7 @@ def add_dns_account(file: Path, token: str) -> Iterator[str]:
     if not zones:
         raise ConfigurationError(f"{DNS_TOKEN_VARIABLE}: the token sees no zone", "give it access to your zones")
 
-    stored = _store(file, f"{slug(config.cluster.name)}.dns-token", token)
+    stored = store_secret(file, f"{slug(config.cluster.name)}.dns-token", token)
     replaced = (stored, {"env": DNS_TOKEN_VARIABLE})
     accounts = _written(file, "dns")
     earlier = next((account for account in accounts if account.get("token") in replaced), {"provider": CLOUDFLARE})
@@ -215,6 +223,33 @@ def add_dns_account(file: Path, token: str) -> Iterator[str]:
 
     update_config(file, {("dns",): [*others, {**earlier, "token": stored}]})
     yield f"stored: {stored['file']}, for {join_truncated(zones, _ZONES_SHOWN)}"
+
+
+def add_dns_read_token(file: Path, token: str) -> Iterator[str]:
+    """Test a read-only token of Cloudflare, and give it to each account there whose zones it sees."""
+    config = load_config(file)
+    if not (token and config.dns):
+        return
+
+    reader = open_zones(DnsAccount(provider=CLOUDFLARE, token=Secret(env=DNS_READ_TOKEN_VARIABLE)))
+    zones = set(reader.zone_names())
+    for zone in zones:
+        with suppress(ProviderFailed):
+            reader.require_write_access(zone)
+            raise ConfigurationError(f"{DNS_READ_TOKEN_VARIABLE}: the token can write", "give it only Zone, DNS, Read")
+
+    covered = [
+        index
+        for index, account in enumerate(config.dns)
+        if account.provider == CLOUDFLARE and zones.issuperset(open_zones(account).zone_names())
+    ]
+    if not covered:
+        message = f"{DNS_READ_TOKEN_VARIABLE}: the token does not see all zones of an account in the section dns"
+        raise ConfigurationError(message, "give it the same zones")
+
+    stored = store_secret(file, f"{slug(config.cluster.name)}.dns-read-token", token)
+    update_config(file, {("dns", index, "read_token"): stored for index in covered})
+    yield f"stored: {stored['file']}"
 
 
 def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
@@ -262,12 +297,9 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
     if not (token and cluster.is_configured):
         return
 
-    _, can_write = probe_token(register_secret(token), READ_TOKEN_VARIABLE, needs_write=False)
-    if can_write:
-        raise ConfigurationError(f"{READ_TOKEN_VARIABLE}: the token can write", "use one with the permission Read")
-    _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)))
+    check_read_token(cluster, token)
 
-    stored = _store(file, f"{slug(cluster.name)}.read-token", token)
+    stored = store_secret(file, f"{slug(cluster.name)}.read-token", token)
     update_config(file, {("cluster", "token"): stored})
     yield f"stored: {stored['file']}"
 
@@ -323,7 +355,7 @@ def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeVie
             token_paths.append(reference.config_path)
 
     for path in token_paths:
-        changes[path] = _store(file, TOKEN_FILE, token)
+        changes[path] = store_secret(file, TOKEN_FILE, token)
     return changes
 
 
@@ -350,7 +382,7 @@ def _dns_command_settings(config: Config, target: str, command: str) -> Changes:
     }
 
 
-def _store(file: Path, name: str, secret: str) -> dict[str, str]:
+def store_secret(file: Path, name: str, secret: str) -> dict[str, str]:
     """Write a secret beside the configuration, and return the setting that refers to it."""
     state.write_durably(file.with_name(name), f"{secret}\n")
     return {"file": name}

@@ -47,7 +47,7 @@ _TWO_BYTES = 0xFFFF
 _SURROGATES = range(0xD800, 0xE000)
 
 _CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
-_CREDENTIALS_NOTE = "Each vault has its own credentials. The escrow bundle contains them all."
+_CREDENTIALS_NOTE = "Each vault has its own credentials. The recovery key opens them all."
 _AUTHORIZED_KEYS_NOTE = (
     "Add the lines of vault-keys.pub to .ssh/authorized_keys on the Storage Box. They restrict each key to"
     " one command. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
@@ -55,7 +55,6 @@ _AUTHORIZED_KEYS_NOTE = (
 )
 _LOGIN_COMMENTS = {
     "key": "for this machine; append-only",
-    "volume_key": "for nodes that send volumes",
     "prune_key": "lets `drkit prune` free space",
     "space_key": "reads the fill level",
     "known_hosts": "host keys",
@@ -75,7 +74,7 @@ def render_config(discovery: DiscoveredCluster) -> str:
     ]
     if not discovery.database:
         sections += [_volumes_section(), _health_section(discovery.health_urls), _drills_section(discovery)]
-    sections += [_escrow_section(), _notify_section(), _metrics_section(), _targets_section(discovery)]
+    sections += [_notify_section(), _metrics_section(), _targets_section(discovery)]
 
     paragraphs = ["\n".join(lines) for lines in sections]
     return "\n\n".join(paragraphs) + "\n"
@@ -153,7 +152,7 @@ def _node_entries(discovery: DiscoveredCluster) -> Iterator[str]:
 
 
 def _format_login(login: SshLogin) -> str:
-    settings = {"user": login.user, "key": login.key, "known_hosts": login.known_hosts}
+    settings = {"user": login.user, "known_hosts": login.known_hosts}
     entries = [f"{key}: {yaml_scalar(value)}" for key, value in settings.items() if value]
     if login.port:
         entries.append(f"port: {login.port}")
@@ -211,8 +210,6 @@ def _vault_entry(name: str, contents: str, settings: dict[str, str], *, remote: 
     if remote:
         yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
         yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: shows the snapshot plan")
-    else:
-        yield _disabled("    offsite: true", "only if this directory is not on a machine that is backed up")
 
 
 def _signing_section() -> Iterator[str]:
@@ -295,11 +292,6 @@ def _is_namespaced_name(name: str) -> bool:
     return bool(namespace and slash and cluster and "/" not in cluster)
 
 
-def _escrow_section() -> Iterator[str]:
-    yield _line("escrow:", "encrypted file with all keys: `drkit keys export`")
-    yield _line("  recipients: []", "SSH or age public keys; keep private keys elsewhere")
-
-
 def _notify_section() -> Iterator[str]:
     yield _disabled("notify: {urls: [{env: NOTIFY_URL}]}", "failure notifications; test with `drkit notify --test`")
 
@@ -330,8 +322,6 @@ def _targets_section(discovery: DiscoveredCluster) -> Iterator[str]:
 
     yield _line("  new-cluster:", "any name: `drkit restore --to new-cluster`")
     yield from _hetzner_target(discovery.project, servers, agents)
-    if not discovery.login.key:
-        yield _disabled("    ssh: {key: ~/.ssh/id_ed25519}", "CHANGE: required; the SSH key for new machines")
 
 
 def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list[str]) -> Iterator[str]:

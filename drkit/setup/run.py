@@ -7,20 +7,22 @@ the user runs the same command again.
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
+from drkit.cluster.nodes.owner_keys import offering_owner_keys
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.config.loader import load_config
 from drkit.config.sections import DsnDatabase
+from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.run import read_status
 from drkit.setup import config_file, questions
 from drkit.setup.chart.values import enable_chart
-from drkit.setup.checks.hetzner import probe_token
 from drkit.setup.complete_config import relocate_vaults
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import (
@@ -32,7 +34,9 @@ from drkit.setup.discover import (
 )
 from drkit.setup.lock import lock_setup
 from drkit.setup.offer_rehearsals import offer_rehearsals
-from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect
+from drkit.setup.offer_undeletable_copy import offer_undeletable_copy
+from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect, protect_keys
+from drkit.setup.recovery_key import list_login
 from drkit.setup.request import InitRequest
 from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
@@ -69,6 +73,7 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         DrkitError: a vault cannot be reached, or nothing could be backed up.
     """
     file = request.file.resolve()
+    owner_key = request.options.login.key
 
     with lock_setup(file, "drkit init", reporter):
         location = parse_vault_location(request.options.vault)
@@ -77,17 +82,22 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         created = None
         if request.force or not request.file.exists():
             created = _create_setup(request, dialog, reporter)
+            list_login(file)
             if next_step := _find_next_step(request, created.found):
-                applications = find_applications(load_config(file), reporter) if request.config_only else ()
+                with offering_owner_keys(owner_key):
+                    applications = find_applications(load_config(file), reporter) if request.config_only else ()
                 return InitResult(created=created, next_step=next_step, applications=applications)
         else:
             _reuse_setup(request, reporter)
+            list_login(file)
 
         if request.kubernetes:
             enable_chart(file)
 
-        choices = questions.read_secrets(request, dialog)
-        steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
+        # This ends before the first backup, which so proves drkit's own key.
+        with offering_owner_keys(owner_key):
+            choices = questions.read_secrets(request, dialog)
+            steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
 
         # Trusting a host key, or logging in as the user, needs an explicit yes.
         connect_vaults(file, request.host_key, partial(dialog.confirm, default=False), upload=request.upload_keys)
@@ -95,9 +105,10 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         with dialog.working() as progress:
             outcomes = list(ensure_backup(file, progress))
         steps += _show_steps(dialog, outcomes)
+        steps += _show_steps(dialog, offer_undeletable_copy(file, request.options.environment, dialog))
 
-        # The answer changes drkit.yaml, so it has to precede the escrow bundle.
         steps += _show_steps(dialog, offer_rehearsals(file, request.rehearsal_budget, dialog))
+        steps += _show_steps(dialog, protect_keys(file, dialog, upload=request.upload_keys))
 
         with dialog.working() as progress:
             outcomes = list(protect(file, progress, may_ask=dialog.interactive))
@@ -152,6 +163,8 @@ def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> S
 def _find_next_step(request: InitRequest, discovery: DiscoveredCluster) -> str:
     """Return what the user has to do before a new setup can take a backup, or an empty string."""
     command = "drkit init --kubernetes" if request.kubernetes else "drkit init"
+    if owner_key := request.options.login.key:
+        command += f" --ssh-key {shlex.quote(str(owner_key))}"
 
     if not (discovery.database or discovery.machines):
         return f"{command} --force --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
@@ -182,7 +195,6 @@ def _require_same_setup(request: InitRequest) -> None:
     given_and_configured = (
         (options.name, cluster.name),
         (kubeconfig, cluster.kubeconfig),
-        (options.login.key, cluster.ssh.key or options.login.key),  # a missing key may be added
         (options.login.known_hosts, cluster.ssh.known_hosts),
         (options.login.port, cluster.ssh.port),
     )

@@ -198,11 +198,6 @@ def check(repository: Repository) -> list[str]:
     return ["check", *_common_options(repository), "--info", repository.location]
 
 
-def export_key(repository: Repository) -> list[str]:
-    """Build ``borg key export``, which prints the encrypted key."""
-    return ["key", "export", *_common_options(repository), repository.location]
-
-
 def change_passphrase(repository: Repository) -> list[str]:
     """Build ``borg key change-passphrase``, which replaces the encrypted key atomically."""
     return ["key", "change-passphrase", *_common_options(repository), repository.location]
@@ -279,13 +274,13 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
     return variables
 
 
-def remote_shell(ssh: VaultSsh, *, connect_seconds: int | None = None) -> str:
+def remote_shell(ssh: VaultSsh) -> str:
     """Return a non-interactive SSH command with strict host key checking and an accelerated cipher."""
     options = [
         "BatchMode=yes",
         "StrictHostKeyChecking=yes",
         "UpdateHostKeys=no",
-        f"ConnectTimeout={connect_seconds or CONNECT_SECONDS}",
+        f"ConnectTimeout={CONNECT_SECONDS}",
         f"ServerAliveInterval={ALIVE_SECONDS}",
         f"ServerAliveCountMax={ALIVE_COUNT}",
         # Borg compresses already. Prefer AES-GCM, the fastest of OpenSSH's default ciphers.
@@ -367,7 +362,7 @@ _RULES = (
     _Rule(
         errors.WrongKey,
         "rejected the passphrase or key",
-        "check the vault's passphrase in drkit.yaml; if a rotation was interrupted, run it again",
+        "check the vault's passphrase in drkit.yaml; if it is right: drkit keys repair",
         statuses=frozenset({40, 41, 42, 43, 44, 45, 47, 50, 51, 52, 53}),
     ),
     _Rule(

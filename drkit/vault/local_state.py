@@ -21,6 +21,7 @@ from drkit.borg_internals.guard import NONCES_PER_SECOND
 from drkit.common import state
 from drkit.common.errors import NoRepository, VaultLocked
 from drkit.common.progress import Reporter
+from drkit.common.state_files import StateFile
 from drkit.vault.base import Vault
 from drkit.vault.borg_command import BorgPaths
 
@@ -62,6 +63,22 @@ def record_path(vault: Vault, cluster: str, subject: str) -> Path:
         subject: a word that names the record, such as ``archives``.
     """
     return state.state_dir() / "vaults" / f"{vault.identity}.{cluster}.{subject}.json"
+
+
+def written_repositories(vault: Vault, cluster: str) -> StateFile[dict[str, str]]:
+    """Return the record of the linked repositories that this machine has written to: ``{repository: source}``.
+
+    The points alone are not enough, because none of them names a repository whose first transfer was interrupted.
+    """
+    return StateFile(record_path(vault, cluster, "linked"), dict[str, str], default={})
+
+
+def forget_linked(repository: Vault) -> None:
+    """Remove this machine's records and caches of a linked repository that no longer exists."""
+    shutil.rmtree(borg_cache_dir(repository.identity), ignore_errors=True)
+
+    for record in (state.state_dir() / "vaults").glob(f"{repository.identity}.*"):
+        record.unlink()
 
 
 def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:
@@ -128,13 +145,17 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
     def report_wait(holder: str) -> None:
         reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}")
 
-    with state.exclusive_lock(f"vault-{vault.identity}", purpose, wait, locked_error, report_wait):
+    with state.exclusive_lock(_lock_name(vault), purpose, wait, locked_error, report_wait):
         yield
 
 
 def is_vault_locked(vault: Vault) -> bool:
     """Return whether a process on this machine is inside ``acquire_vault_lock``."""
-    return state.lock_holder(f"vault-{vault.identity}") is not None
+    return state.lock_holder(_lock_name(vault)) is not None
+
+
+def _lock_name(vault: Vault) -> str:
+    return f"vault-{vault.identity}"
 
 
 def borg_cache_dir(identity: str) -> Path:

@@ -13,7 +13,9 @@ this module read the records for ``drkit status``.
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -25,7 +27,7 @@ from drkit.common.retries import Backoff
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
+from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, KINDS, WAL_LAG, JobHealth, JobOutcome, health_after
 from drkit.service.schedule.job_queue import JobQueue, schedule_dir
 from drkit.service.schedule.jobs import (
     CronSchedule,
@@ -43,6 +45,8 @@ from drkit.verify import recoverability
 
 TRANSIENT_EXIT_CODES = frozenset({VaultUnreachable.exit_code, VaultLocked.exit_code})
 """These errors are always transient. Other errors mark themselves as transient in the command's JSON output."""
+_KILLED = frozenset({-signal.SIGKILL, Interrupted.exit_code})
+"""The exit codes of a run that another process has ended. It is retried only once: it may be using up the memory."""
 _JOB_BACKOFF = Backoff(first_pause=600.0, longest_pause=3600.0)
 _MAX_RETRY_DELAY = timedelta(seconds=_JOB_BACKOFF.longest_pause)
 
@@ -70,7 +74,7 @@ class FinishedRun(StartedRun):
         exit_code: negative for a signal; None if the process could not be started, or the scheduler has crashed.
         transient: whether the error was marked as transient.
         shrinkage: the losses of data that a backup has noticed, and that the user has not accepted.
-        news: what a backup has protected for the first time.
+        news: what a backup has protected for the first time, and an application that was deleted.
     """
 
     ended: Timestamp
@@ -191,8 +195,12 @@ def mark_finished(record: JobRecord, job: ScheduledJob, result: FinishedRun) -> 
         return updated.replace(failures=failures, crashes=record.crashes + 1)  # the run stays due
 
     is_transient = result.transient or result.exit_code in TRANSIENT_EXIT_CODES
+    was_killed = result.outcome is JobOutcome.FAILED and result.exit_code in _KILLED
+    was_killed_before = record.last is not None and record.last.due == result.due and record.last.exit_code in _KILLED
+    deserves_retry = is_transient or (was_killed and not was_killed_before)
+
     retry_at = None
-    if is_transient and job.is_retryable:
+    if deserves_retry and job.is_retryable:
         retry_at = result.ended + timedelta(seconds=_JOB_BACKOFF.pause_after(failures))
 
     return updated.replace(handled_until=handled_until, failures=failures, crashes=0, retry_at=retry_at)
@@ -257,6 +265,16 @@ class JobStore:
                 records[job] = record
 
         return records
+
+    def forget_unscheduled(self, config: Config, jobs: Iterable[ScheduledJob]) -> None:
+        """Remove the records of all but these jobs. A job that is switched on again has then missed no runs."""
+        possible = {*KINDS, *(f"{BACKUP}/{vault}" for vault in config.vaults)}
+        in_use = {BACKUP, *(job.name for job in jobs)}  # the backup of everything has no schedule of its own
+
+        for job, record in self.all(possible - in_use).items():
+            if record.running is None:
+                with suppress(OSError):
+                    self._file(job).remove()
 
     def _file(self, job: str) -> StateFile[JobRecord | None]:
         stem = job.replace("/", ".")

@@ -10,16 +10,25 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from drkit.common.findings import Finding, worst_severity
+from drkit.common.findings import Finding, Severity, worst_severity
+from drkit.recovery.check import RECOVERY_KEY
+from drkit.rehearsal.record import Outcome
 from drkit.service.status.accepted_risks import with_acceptance
 from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies
 from drkit.service.status.drills import check_drills
-from drkit.service.status.escrow import ESCROW, check_escrow_facts
-from drkit.service.status.facts import EscrowFacts, RestoreFacts, StatusFacts
+from drkit.service.status.facts import Answer, RestoreFacts, StatusFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.jobs import check_jobs, check_scheduler
-from drkit.service.status.model import NOT_REHEARSED, SAFE, VERDICT_BY_SEVERITY, AssessedSource, ClusterStatus
+from drkit.service.status.model import (
+    NOT_REHEARSED,
+    SAFE,
+    VERDICT_BY_SEVERITY,
+    AssessedSource,
+    ClusterStatus,
+    Restorable,
+)
+from drkit.service.status.overview import summarize_applications
 from drkit.service.status.points import check_points
 from drkit.service.status.records import check_records
 from drkit.service.status.rehearsals import (
@@ -59,13 +68,15 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
     judgeable = select_judgeable_sources(facts, sources)
     findings = _rank(with_acceptance(_check_subjects(facts, judgeable), facts.accepted_risks))
 
-    return ClusterStatus(
+    status = ClusterStatus(
         **dict(facts.status, sources=sources),
         verdict=_verdict(findings),
         reasons=_reasons(findings),
         findings=findings,
-        assumptions=facts.assumptions,
         at=facts.now,
+        health=facts.health,
+        running_restores=facts.running_restores,
+        restorable=_is_restorable(facts, findings),
         recovery_points=facts.points,
         vaults=facts.vaults,
         storages=facts.storages,
@@ -79,27 +90,50 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         rehearsal=facts.rehearsals.latest,
         continuous=facts.continuous,
         jobs=facts.jobs,
-        escrow=facts.escrow,
+        recovery=facts.recovery,
         history=with_rehearsed_days(facts.history, facts.rehearsals),
     )
+    return status.replace(overview=summarize_applications(status))
+
+
+def _is_restorable(facts: StatusFacts, findings: Sequence[Finding]) -> Restorable:
+    """Judge only what would stop a restore today. Most risks, such as a missing scheduler, are about tomorrow."""
+    obstacles = [finding.message for finding in findings if finding.severity is Severity.CRITICAL]
+    obstacles += [finding.message for finding in facts.targets if finding.is_failure]
+    obstacles += [finding.message for finding in check_volume_repositories(facts)]
+    obstacles += [f"the volume {volume} is not backed up" for volume in facts.status.volumes]
+
+    rehearsal = facts.rehearsals.latest
+    if rehearsal and rehearsal.outcome is Outcome.FAILED:
+        obstacles.append(f"the last {rehearsal.summary}")
+
+    if obstacles:
+        return Restorable(answer=Answer.NO, detail=obstacles[0])
+
+    doubts = [f"the vault {vault.name} cannot be read now" for vault in facts.vaults if not vault.reachable]
+    doubts += [f"the verification of {subject} has failed" for subject in facts.verification_failures]
+    if doubts:
+        return Restorable(answer=Answer.UNKNOWN, detail=doubts[0])
+
+    conditions = [f"but {finding.message}" for finding in check_targets(facts.targets) if finding.is_failure]
+    return Restorable(answer=Answer.YES, detail=conditions[0] if conditions else "")
 
 
 def add_local_facts(
     status: ClusterStatus,
-    escrow: EscrowFacts,
+    unstored_key: Iterable[Finding],
     restores: Sequence[RestoreFacts],
     unreadable_records: Iterable[Path] = (),
 ) -> ClusterStatus:
     """Complete the status from inside the cluster with what only this machine knows.
 
-    A local finding replaces the cluster's findings with the same subject. All others stay, even if this machine sees
-    nothing wrong with the escrow bundle.
+    A local finding replaces the cluster's findings with the same subject.
 
     Args:
-        escrow: counts only if this machine has exported a bundle.
+        unstored_key: the finding about a recovery key that is still on this machine, if it is.
         restores: the verified restores of everything that this machine has run.
     """
-    local_findings = list(check_escrow_facts(escrow)) if escrow.exported_at else []
+    local_findings = list(unstored_key)
     local_findings += check_records(unreadable_records)
     local_subjects = {finding.subject for finding in local_findings}
     remote_findings = [finding for finding in status.findings if finding.subject not in local_subjects]
@@ -134,10 +168,11 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_restores(facts.restores)
 
     # These make even a fresh, verified backup unsafe.
-    if facts.escrow is not None:
-        yield from check_escrow_facts(facts.escrow)
+    if facts.recovery is not None:
+        yield from facts.recovery.findings
     yield from check_onsite_vaults(facts.onsite_vaults)
     yield from facts.vault_keys
+    yield from facts.deletable
     yield from check_scheduler(facts.scheduler)
     yield from facts.one_account  # backups that would be lost with the nodes' Hetzner account
     yield from check_copies(facts.copies, facts.now)
@@ -148,11 +183,11 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
 
 
 def _rank(findings: Iterable[Finding]) -> tuple[Finding, ...]:
-    """Sort the worst first, and the escrow bundle last within its severity.
+    """Sort the worst first, and the recovery key last within its severity.
 
-    A user works from the top. Most fixes change drkit.yaml, which would outdate a bundle that was already moved away.
+    A user works from the top, and a fix that moves the vaults makes a new key.
     """
-    return tuple(sorted(findings, key=lambda finding: (-finding.severity.rank, topic_of(finding) == ESCROW)))
+    return tuple(sorted(findings, key=lambda finding: (-finding.severity.rank, topic_of(finding) == RECOVERY_KEY)))
 
 
 def _verdict(findings: Sequence[Finding]) -> str:

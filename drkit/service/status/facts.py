@@ -1,10 +1,11 @@
-"""The facts behind the status: vaults, points, restores, drills, jobs and the escrow bundle."""
+"""The facts behind the status: vaults, points, restores, drills, jobs and the recovery key."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
+from enum import StrEnum
 from pathlib import Path
 from typing import Self
 
@@ -15,7 +16,9 @@ from drkit.common.values import PreciseTimestamp, Timestamp
 from drkit.drill.verdict import Verdict
 from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.providers.hetzner.storage_box import StorageBox
+from drkit.recovery.check import RecoveryFacts
 from drkit.rehearsal.record import RehearsalRecord
+from drkit.restore.listing import ListedRestore
 from drkit.vault.fill_level import Measurement
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.verify.known_problems import FailedTrial
@@ -83,6 +86,7 @@ class CopyFacts:
         locked_until: when its lock ends.
         age_limit: the seconds after which the next copy is overdue.
         overdue_sources: the sources that were not copied within that time.
+        has_configuration: false if the recovery key would find no locked configuration in it.
     """
 
     name: str
@@ -93,6 +97,8 @@ class CopyFacts:
     locked_until: Timestamp | None = None
     age_limit: float = 0.0
     overdue_sources: tuple[str, ...] = ()
+    _: KW_ONLY
+    has_configuration: bool = True
 
 
 @dataclass(frozen=True)
@@ -230,31 +236,6 @@ class JobFacts:
     summary: str = ""
 
 
-@dataclass(frozen=True)
-class EscrowFacts:
-    """The state of the last escrow bundle."""
-
-    exported_at: Timestamp | None
-    """None without a bundle."""
-    outdated_keys: tuple[str, ...] = ()
-    """The keys that have changed since the export."""
-    missing: tuple[str, ...] = ()
-    """The secrets that the export could not include."""
-    local_file: str = ""
-    """The bundle's path, while it is still on the same disk as the keys."""
-    error: str = ""
-    """Why the bundle could not be compared with the keys."""
-    _: KW_ONLY
-    has_old_config: bool = False
-    """Whether the configuration has changed since the export."""
-    has_other_values: bool = False
-    """Whether the chart's values differ from the configuration that its Secrets and the bundle were made from."""
-    was_opened: bool = True
-    """Whether a private key is known to open the bundle."""
-    local_key: str = ""
-    """The private key that ``drkit init`` created, while it is still on this machine."""
-
-
 @dataclass(frozen=True, kw_only=True)
 class SchedulerFacts:
     """Whether the scheduler runs on this machine, or the jobs are configured to run elsewhere."""
@@ -262,6 +243,28 @@ class SchedulerFacts:
     running: bool
     external: bool
     unscheduled_vaults: tuple[str, ...] = ()
+
+
+class Answer(StrEnum):
+    """The short answer to one of the overview's questions."""
+
+    YES = "yes"
+    PARTLY = "partly"
+    NO = "no"
+    UNKNOWN = "not known"
+
+
+@dataclass(frozen=True)
+class ClusterHealth:
+    """Whether the cluster is up now. ``hint`` is the command to start with if it is not."""
+
+    answer: Answer
+    detail: str
+    hint: str = ""
+
+    @property
+    def is_down(self) -> bool:
+        return self.answer is Answer.NO
 
 
 @dataclass(frozen=True)
@@ -292,6 +295,8 @@ class StatusFacts:
     copies: tuple[CopyFacts, ...] = ()
     onsite_vaults: Mapping[str, str] = field(default_factory=dict)
     """The location of each vault that would be lost together with its sources."""
+    deletable: tuple[Finding, ...] = ()
+    """Whether drkit's own credentials could destroy every backup of a source."""
     one_account: tuple[Finding, ...] = ()
     """Whether the loss of the nodes' Hetzner account would take backups with it."""
 
@@ -308,8 +313,8 @@ class StatusFacts:
     drills: tuple[DrillFacts, ...] = ()
     """The newest drill of each scenario."""
 
-    escrow: EscrowFacts | None = None
-    """None if the bundle was not checked."""
+    recovery: RecoveryFacts | None = None
+    """None if the recovery key was not checked."""
     targets: tuple[Finding, ...] = ()
     """Whether a restore to each target would start."""
     restores: tuple[RestoreFacts, ...] = ()
@@ -319,6 +324,9 @@ class StatusFacts:
     rehearsals: RehearsalFacts = RehearsalFacts()
     unadopted: str = ""
     """The id of the restore that has replaced the configured cluster."""
+    health: ClusterHealth | None = None
+    """None if only databases are configured."""
+    running_restores: tuple[ListedRestore, ...] = ()
     live_cluster: tuple[Finding, ...] = ()
     """What a restore has left waiting: pods at the gate, and deployments of Flux and Argo CD."""
 
@@ -333,7 +341,6 @@ class StatusFacts:
     vault_keys: tuple[Finding, ...] = ()
     """Whether the SSH key of a vault can delete it."""
     accepted_risks: Mapping[str, datetime] = field(default_factory=dict)
-    assumptions: tuple[str, ...] = ()
 
     @property
     def usable_copy(self) -> str:

@@ -7,16 +7,19 @@ from collections.abc import Iterable
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.source_history import read_backup_history
 from drkit.common.clock import Clock
+from drkit.common.errors import NoRepository
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
+from drkit.recovery.check import check_recovery
+from drkit.recovery.risk_record import accepted_risks
+from drkit.restore.listing import list_running_restores
 from drkit.service.schedule import job_records
-from drkit.service.status.accepted_risks import accepted_risks, list_assumptions
 from drkit.service.status.copies import read_copy_facts
+from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
-from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
-from drkit.service.status.live_cluster import read_live_findings
+from drkit.service.status.live_cluster import read_cluster_health, read_live_findings
 from drkit.service.status.points import describe_points, read_regular_points
 from drkit.service.status.rehearsals import read_rehearsal_facts
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
@@ -59,12 +62,20 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     backups = assess_recoverability(config, catalog, now, descriptor)
     source_names = [source.source for source in backups.sources]
     newest_archives = find_newest_archives(catalog, backups)
+    onsite_vaults = find_onsite_vaults(config, newest_archives)
+    first_backup = min((point.created for point in catalog.points), default=now)
 
     linked = LinkedArchives()
     reachable = {name: vault for name, vault in site.vaults.items() if name not in listings.failed}
 
+    # This precedes the reading of the accepted risks, which it restores if their record was lost.
+    unreachable = [name for name, error in listings.failed.items() if not isinstance(error, NoRepository)]
+    recovery = check_recovery(site, listed_catalog.points, unreachable)
+
     trials = failed_trials(cluster).read()
     restore_skipped = frozenset(name for name in source_names if config.verify.skips_restore(name))
+
+    health = read_cluster_health(config)
 
     return StatusFacts(
         now=now,
@@ -81,7 +92,8 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         unused_vaults=find_unused_vaults(config, descriptor),
         unreadable_volumes=linked.find_unreadable(reachable, newest_archives),
         copies=read_copy_facts(site, listed_catalog),
-        onsite_vaults=find_onsite_vaults(config, newest_archives),
+        onsite_vaults=onsite_vaults,
+        deletable=tuple(read_deletable_findings(config, newest_archives, onsite_vaults, first_backup, now)),
         one_account=tuple(check_one_account(config, newest_archives)),
         # Whether it was tested.
         failed_trials=trials,
@@ -91,20 +103,21 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         deep_verify_interval=configured_deep_interval(config),
         drills=read_drill_facts(cluster),
         # Whether it can come back.
-        escrow=read_escrow_facts(config, site.file),
+        recovery=recovery,
         targets=read_target_findings(site, restorable_catalog, listings, recorded, linked, reporter),
         restores=read_restores(config),
         full_restores=read_full_restores(config),
         rehearsals=read_rehearsal_facts(config, now),
         unadopted=read_unadopted_restore(config),
-        live_cluster=read_live_findings(config),
+        health=health,
+        running_restores=list_running_restores(cluster),
+        live_cluster=() if health and health.is_down else read_live_findings(config),
         # Whether it will stay that way.
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
-        scheduler=job_records.read_scheduler_facts(config),
+        scheduler=None if config.is_remote_control else job_records.read_scheduler_facts(config),
         deliveries=tuple(deliveries),
         vault_keys=tuple(read_key_findings(site, reachable, now)),
         accepted_risks=accepted_risks(cluster).read(),
-        assumptions=list_assumptions(config),
         # This comes last, because reading the other facts adds to it.
         unreadable_records=tuple(list_unreadable_records()),
     )

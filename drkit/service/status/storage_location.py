@@ -1,4 +1,4 @@
-"""Find backups and escrow bundles that would be lost together with what they protect.
+"""Find backups that would be lost together with what they protect.
 
 A vault is *on-site* if it is on this machine's own disk, or on one of the cluster's k3s servers. A vault elsewhere can
 still be lost with the cluster, if both are in one Hetzner account.
@@ -13,7 +13,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from drkit.cluster.nodes.inventory import is_local_address
-from drkit.common import state
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.config.copy_section import is_at_hetzner
@@ -24,6 +23,9 @@ from drkit.service.status.model import ACCEPTABLE
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.verify.recoverability import Recoverability
+
+ONSITE = "onsite"
+ONE_ACCOUNT = "one-account"
 
 _NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "fuse.glusterfs", "fuse.sshfs"})
 _OCTAL_ESCAPE = re.compile(r"\\(?P<code>[0-7]{3})")  # the mount table writes a space as \040
@@ -64,9 +66,6 @@ def find_onsite_vaults(config: Config, archives: Iterable[SourceEntry]) -> dict[
 
 def _onsite_location(config: Config, vault: VaultConfig) -> str:
     """Describe where a vault is, or return an empty string if it is off-site."""
-    if vault.offsite:
-        return ""
-
     if not vault.is_remote:
         mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace")
         return "" if is_on_network(Path(vault.url).resolve(), mounts) else _OWN_DISK
@@ -98,9 +97,9 @@ def is_on_network(path: Path, mounts: str) -> bool:
 
 def check_onsite_vaults(locations: Mapping[str, str]) -> Iterator[Finding]:
     """Yield a risk for each result of ``find_onsite_vaults``."""
-    hint = "drkit init --vault ssh://…  # or --offsite"
+    hint = "drkit init --vault ssh://…"
     for name, location in locations.items():
-        yield risk(f"onsite/{name}", f'the vault "{name}" is on {location}', hint, code=ACCEPTABLE)
+        yield risk(f"{ONSITE}/{name}", f'the vault "{name}" is on {location}', hint, code=ACCEPTABLE)
 
 
 def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterator[Finding]:
@@ -127,25 +126,7 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
         return
 
     message = f"the nodes and every backup of {join_truncated(exposed, _MAX_NAMED_SOURCES)} are in one Hetzner account"
-    hint = "drkit runbook account-lost"
     if copies_outside:  # only volumes are exposed, which are copied only on request because of their cost
-        yield note("one-account", message, hint)
+        yield note(ONE_ACCOUNT, message, "drkit runbook account-lost")
     else:
-        yield risk("one-account", message, hint, code=ACCEPTABLE)
-
-
-def is_on_same_disk_as_keys(config: Config, file: Path) -> bool:
-    """Return whether ``file`` exists on the root file system, or on that of drkit's state or of a passphrase."""
-    device = _device(file)
-    if device is None:
-        return False
-
-    passphrases = [vault.passphrase.file for vault in config.vaults.values() if vault.passphrase.file]
-    return any(_device(path) == device for path in (Path("/"), state.state_dir(), *passphrases))
-
-
-def _device(path: Path) -> int | None:
-    try:
-        return path.stat().st_dev
-    except OSError:
-        return None
+        yield risk(ONE_ACCOUNT, message, "drkit init  # offers a locked bucket", code=ACCEPTABLE)

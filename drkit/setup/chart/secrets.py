@@ -19,43 +19,56 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, Object, get_if_exists
 from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.cluster.nodes.inventory import cluster_machines, etcd_machines, ssh_address
+from drkit.cluster.nodes.owner_keys import is_personal
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.certificate_authorities import private_authorities
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.values import Value, to_document
 from drkit.config.in_pod import (
     AUTHORITIES_KEY,
-    BUNDLE_KEY,
     DATABASES_SIGNING_KEY,
+    RECOVERY_RECORD_KEY,
     SETUP_KEY,
     PodSetup,
     database_vaults,
     secret_key,
+    write_credentials,
 )
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
+from drkit.config.secrets import NEXT_SUFFIX, fetch_beside
 from drkit.config.sections import Server
 from drkit.drill.scenario_files import DIRECTORY as SCENARIO_DIRECTORY
-from drkit.escrow.collect_keys import SIGNING_KEY, read_reference
-from drkit.escrow.export_bundle import read_exported_bundle
+from drkit.recovery.collect import SIGNING_KEY, read_reference
+from drkit.recovery.key import read_record
 from drkit.service.in_cluster.chart_release import SERVICE, ChartRelease, chart_settings
-from drkit.service.in_cluster.published_escrow import ESCROW_KEY, publish_escrow
-from drkit.service.status.escrow import read_escrow_facts
-from drkit.setup.chart.values import require_usable_in_pods
+from drkit.setup.chart.values import require_read_credentials, require_usable_in_pods
 from drkit.sources.kinds import database_kinds
 from drkit.vault.points import signing
 
-GROUPS = ("setup", "databases", "cluster", "signing", "nodes", "provider", "prune", "service", "copies")
+GROUPS = (
+    "setup",
+    "databases",
+    "cluster",
+    "signing",
+    "nodes",
+    "targets",
+    "drills",
+    "rehearsals",
+    "prune",
+    "service",
+    "copies",
+)
 """The names of the Secrets, after their prefix. ``cronjobs/README.md`` says which pod mounts which."""
 _GROUP_BY_SECTION = {
     "cluster": "nodes",
     "copies": "copies",
     "databases": "databases",
     "dns": "nodes",
-    "drills": "provider",
+    "drills": "drills",
     "notify": "service",
-    "targets": "provider",
+    "targets": "targets",
     SIGNING_KEY: "signing",
 }
 """The group for the keys in each section of ``drkit.yaml``. Those in ``vaults`` go to several groups."""
@@ -84,7 +97,7 @@ def update_secrets(file: Path) -> bool:
         Whether a Secret or the ConfigMap has changed. The Deployment's pod is then restarted.
 
     Raises:
-        PreflightFailed: no escrow bundle was exported, or the cluster is a restored one that is not adopted.
+        PreflightFailed: there is no recovery key, or the cluster is a restored one that is not adopted.
         ConfigurationError: a key cannot be read, or a pod could not use it.
         SourceFailed: the API does not respond, or denies the access.
     """
@@ -146,27 +159,26 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
     """
     config = load_config(file)
     require_usable_in_pods(config)
+    require_read_credentials(config)
 
-    escrow = read_escrow_facts(config, file)
+    recovery = read_record(file)
     signer = signing.existing_signer(config)
-    if escrow.exported_at is None or signer is None:
-        raise PreflightFailed("drkit dies with the cluster, so it needs an exported escrow bundle", "drkit init")
+    if recovery is None or signer is None:
+        raise PreflightFailed("drkit dies with the cluster, so it needs a recovery key", "drkit init")
 
     groups: SecretGroups = {group: {} for group in GROUPS}
     for setting, content in _read_keys(config, nodes):
         group = _group_of(config, setting)
         groups[group][secret_key(config, setting)] = content
 
-    # The pods get a digest of each key that was read above, to notice a change that makes the escrow bundle outdated.
-    tracked_keys: dict[str, bytes] = {}
-    for entries in groups.values():
-        tracked_keys.update(entries)
+    for name in config.vaults.keys() - config.derived_vaults.keys():
+        setting = ("vaults", name, "passphrase")
+        if pending := fetch_beside(config.vaults[name].passphrase, NEXT_SUFFIX):  # a rotation is under way
+            groups[_group_of(config, setting)][secret_key(config, setting) + NEXT_SUFFIX] = pending.encode()
+
+    groups["signing"][RECOVERY_RECORD_KEY] = _as_json(recovery)
 
     setup = _describe_cluster(config, nodes, restore)
-    groups["service"][ESCROW_KEY] = _as_json(publish_escrow(escrow, file, setup, tracked_keys))
-    if config.copies:
-        groups["copies"][BUNDLE_KEY] = read_exported_bundle(config, file)
-
     trusted_keys = "".join(f"{key}\n" for key in sorted(signing.load_verifier(config).keys))
     groups["setup"] = {
         SETUP_KEY: _as_json(setup),
@@ -186,15 +198,15 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
 def _group_of(config: Config, setting: KeyPath) -> str:
     """Return the group for a setting such as ``("vaults", "cluster", "ssh", "key")``."""
     section = str(setting[0])
+    if section == "targets" and setting in write_credentials(config):
+        return "rehearsals"
     if section != "vaults":
         return _GROUP_BY_SECTION[section]
 
     _, vault, vault_setting, *_ = setting
     key = setting[-1]
-    if key in {"prune_key", "prune_token"}:
+    if key == "prune_key":
         return "prune"
-    if key == "volume_key":
-        return "nodes"
     if vault_setting == "storage_box":
         return "service"
 
@@ -203,8 +215,9 @@ def _group_of(config: Config, setting: KeyPath) -> str:
 
 def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyPath, bytes]]:
     """Yield each setting for which a pod needs a file, and the content of that file."""
-    if config.cluster.ssh.key is None:
-        raise ConfigurationError("cluster.ssh.key: a pod has no ~/.ssh and no ssh-agent", "drkit init --ssh-key FILE")
+    target_keys = [target.ssh.key for target in config.targets.values() if target.ssh.key]
+    if any(map(is_personal, [config.cluster.ssh.key, *target_keys])):
+        raise ConfigurationError("cluster.ssh.key: the pods need a key of drkit's own, not one of ~/.ssh", "drkit init")
 
     known_hosts_files = _known_hosts_files(config, nodes)
     for setting, text in known_hosts_files.items():
@@ -212,6 +225,7 @@ def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyP
 
     # A pod reaches the API server with its service account, so it needs no kubeconfig.
     skipped_settings = {*known_hosts_files, ("cluster", "kubeconfig")}
+    skipped_settings |= {setting for setting, writers in write_credentials(config).items() if not writers}
     for reference in find_secret_references(config):
         if reference.config_path not in skipped_settings:
             yield reference.config_path, read_reference(reference)
@@ -253,6 +267,7 @@ def _describe_cluster(config: Config, nodes: Sequence[NodeView], restore: str) -
         restore=restore,
         restored_by=config.cluster.restored_by,
         servers=servers,
+        has_failover=config.failover is not None,
         ssh_user=config.cluster.ssh.user,
         ssh_port=config.cluster.ssh.port,
         drills_address=config.drills.address,
@@ -275,7 +290,7 @@ def _write_scenarios(release: ChartRelease, file: Path) -> bool:
     """Put the scenarios beside ``drkit.yaml`` into their ConfigMap, and return whether that has changed."""
     directory = file.resolve().parent / SCENARIO_DIRECTORY
     if not directory.is_dir():
-        # An escrow bundle has no scenarios, so a machine that was set up from one must not remove the cluster's.
+        # The recovery key opens no scenarios, so a machine that was set up with it must not remove the cluster's.
         return False
 
     texts = {path.name: path.read_text(encoding="utf-8") for path in directory.glob("[!.]*.yaml")}

@@ -229,6 +229,8 @@ class PointContents(Value):
     """The end of the time that the user gave with ``--keep``. It replaces the vaults' ``keep.manual``."""
     note: str = ""
     """The user's own words about the point."""
+    configuration: int = 0
+    """The number of the sealed configuration that was published before this point; 0 if that is unknown."""
     format: int = FORMAT
 
     def label(self, source: SourceEntry) -> str:
@@ -278,6 +280,7 @@ class Descriptor(PointContents):
             manual=self.manual,
             keep_until=self.keep_until,
             note=self.note,
+            configuration=self.configuration,
         )
 
 
@@ -299,6 +302,7 @@ class Summary(Value):
     manual: bool = False
     keep_until: Timestamp | None = None
     note: str = ""
+    configuration: int = 0
     delegated: bool = False
     """Whether it is signed with a delegated key, which has no authority over backups of the cluster. Set on reading."""
 
@@ -449,16 +453,26 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
     return _parse(Summary, {**document, "delegated": is_delegated})
 
 
-def linked_repositories(comment: str) -> set[str]:
-    """Return the names of the repositories that a summary refers to, whichever key has signed it.
+def linked_repositories(comment: str, vault: str, archive_ids: set[str]) -> set[str]:
+    """Return the names of the repositories beside one vault that a summary refers to, whichever key has signed it.
 
-    The summary is not verified, so it is only searched for well-formed names.
+    The summary is not verified, so only well-formed names count.
+
+    Args:
+        archive_ids: those in the vault. They identify it where another configuration gives it another name.
 
     Raises:
         VerificationFailed: the comment is not a summary.
     """
     body, _ = _unpack_summary(comment)
-    return set(re.findall(r'"repository":"(?P<name>[0-9a-f]{32})"', body.decode(errors="replace")))
+    try:
+        sources = Summary.model_validate(json.loads(body)).sources
+    except (ValueError, RecursionError) as error:
+        raise VerificationFailed("the summary of a recovery point is malformed") from error
+
+    in_vault = (entry for entry in sources if entry.vault == vault or entry.archive_id in archive_ids)
+    names = (entry.linked.repository for entry in in_vault if entry.linked)
+    return {name for name in names if re.fullmatch(r"[0-9a-f]{32}", name)}
 
 
 def encode_verification(point: str, record: Verification, signer: Signer) -> str:

@@ -11,7 +11,7 @@ import shlex
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -24,7 +24,6 @@ from docker import DockerClient
 
 from drkit.common.bundled_files import bundled_dir
 from drkit.common.errors import NOT_SAFE
-from drkit.config.loader import edit_config
 from drkit.config.references import KeyPath
 from drkit.vault.points.archive_names import parse_archive_name
 from drkit_lab.image_build import concurrently
@@ -35,7 +34,7 @@ from tests.support import ROOT
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.photo_album import CLAIM, DESCRIBE_FILES, PhotoAlbum, StorageBoxLink
-from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
+from tests.support.lab.world import CONFIG, World, documented, edit, open_world, restore_on_blank_machine
 from tests.support.rehearsal_records import LEDGER_OF_AN_OLD_JOB
 from tests.support.runbooks import document
 from tests.support.vault.paused_storage_box import PausableRepository
@@ -43,7 +42,6 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
-CONFIG = ".config/drkit/drkit.yaml"
 JOBS = ("backup-cluster", "backup-databases", "verify-deep", "prune")
 DRILLS = ("worker-down", "worker-with-primary-down", "control-plane-down")
 MAX_IDLE_BYTES = 150e6
@@ -112,12 +110,8 @@ def test_failing_pods_drills_patches_the_console_and_a_large_volume(world: World
 
 
 def survive_a_disaster(world: World, old_machine: AdminMachine) -> AdminMachine:
-    """Lose everything but the two drives, and return the machine that has restored the cluster."""
-    key = old_machine.read("/media/OTHER_DRIVE/*")
-
+    """Lose everything but the recovery key, and return the machine that has restored the cluster."""
     machine = restore_on_blank_machine(world, old_machine)
-    machine.write("key", key)
-    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE\nmv key /media/OTHER_DRIVE/k3s.escrow-key")
     world.assert_nothing_is_lost()
 
     return machine
@@ -129,12 +123,13 @@ def install_from_the_readme(world: World) -> AdminMachine:
     install_helm(machine)
     block = next(block.text for block in document("README.md").blocks if "helm install" in block.text)
     before, _, after = block.partition("make push-image")
-    machine.type(f"mkdir /media/DRIVE /media/OTHER_DRIVE\n{before}", world.init_answers())
+    machine.type(before, world.init_answers(for_chart=True))
     assert "helm install" in machine.type("drkit status", expect=NOT_SAFE)
 
     ports = [*read_config(machine)["kubernetes"]["ports"], urlsplit(world.api.endpoint).port]
     endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), world.api.endpoint)
     edit(machine, {("kubernetes", "env"): endpoints, ("kubernetes", "ports"): ports})  # for Hetzner's stand-in
+    world.move_to_a_quiet_hour(machine)
     machine.make_with_docker("push-image")
     world.inbox.sent.clear()
     assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in machine.type(after)
@@ -210,7 +205,7 @@ def evict(world: World, pod: Any) -> None:
 
 def archive_the_wal(world: World, machine: AdminMachine) -> None:
     """Turn on WAL archiving, and let a CronJob make the last dump."""
-    now = f"{datetime.now(UTC):%-M %-H} * * *"
+    now = f"{datetime.now(world.time_zone):%-M %-H} * * *"
     archived = {"cnpg": "postgres/main-db", "continuous": True}
     edit(machine, {("vaults", "databases", "schedule"): now, ("databases",): [archived]})
     upgrade(machine)
@@ -229,7 +224,7 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
             f".config/drkit/chaos/{name}.yaml", json.dumps(scenario | {"steady": {"for": 5}, "expect": []}).encode()
         )
 
-    now = f"{datetime.now(UTC):%-M %-H} * * *"
+    now = f"{datetime.now(world.time_zone):%-M %-H} * * *"
     drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
     drills["address"] = world.lab["load_balancer"]["address"]
     changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
@@ -341,20 +336,20 @@ jar.save()
 
 
 def back_up_with_an_interruption(world: World, machine: AdminMachine) -> None:
-    """Kill drkit's pod when nine tenths of the photos have arrived. Kubernetes starts another, which sends the rest."""
+    """Evict the volume's Job when two thirds of the photos have arrived. drkit starts another for the rest."""
     link = StorageBoxLink(world)
     start = link.received_bytes()
     with ThreadPoolExecutor() as pool:
         backup = pool.submit(machine.type, "drkit schedule once backup/cluster")
-        with link.frozen_at(start + PHOTOS_BYTES * 9 // 10):
+        with link.frozen_at(start + PHOTOS_BYTES * 2 // 3):
             assert link.received_bytes() - start < PHOTOS_BYTES
-            world.kubectl("-n", "drkit", "delete", "pod", _selecting("backup-cluster"), "--force")
+            world.kubectl("-n", "drkit-volumes", "delete", "pods", "--all", "--wait=false")
         (point_id,) = re.findall(r"recovery point ([\w-]+)", backup.result())
     assert link.received_bytes() - start < 1.1 * PHOTOS_BYTES
     point = json.loads(machine.type(f"drkit points show {point_id} --json"))
     volumes = [source["details"] for source in point["sources"] if source["kind"] == "volumes"]
     assert sorted(volume["node"] for volume in volumes) == ["agent-1", "agent-2"]
-    assert [volume["warnings"] for volume in volumes] == [[], []]  # a slower route than Job and volume key has one
+    assert [volume["warnings"] for volume in volumes] == [[], []]  # SSH in place of a Job has one
 
 
 def restore_with_borg_alone(machine: AdminMachine) -> str:
@@ -374,7 +369,7 @@ def restore_a_photo_in_a_job(album: PhotoAlbum, machine: AdminMachine) -> None:
 
 
 def continue_after_the_restore(world: World, machine: AdminMachine) -> None:
-    machine.type("mv ~/*escrow* /media\ndrkit schedule once backup/cluster\ndrkit schedule once backup/databases")
+    machine.type("drkit schedule once backup/cluster\ndrkit schedule once backup/databases")
     assert "k3s: SAFE" in machine.type("drkit status")
     assert psql(world, _SLOTS) == "1"
 
@@ -406,10 +401,6 @@ def upgrade(machine: AdminMachine) -> None:
 
 def read_config(machine: AdminMachine) -> Any:
     return yaml.safe_load(machine.read(f"~/{CONFIG}"))
-
-
-def edit(machine: AdminMachine, changes: Mapping[KeyPath, Any]) -> None:
-    machine.write(CONFIG, edit_config(machine.read(f"~/{CONFIG}").decode(), changes).encode())
 
 
 def pods(world: World) -> list[Any]:

@@ -6,18 +6,20 @@ The test applies what the installer and Argo CD would. ``test_refill_databases.p
 from __future__ import annotations
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
-import pyrage
 import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.nodes.identify import identify_node
+from drkit.cluster.nodes.owner_keys import KEY_COMMENT
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import PreflightFailed
 from drkit.config.sections import SshConfig
+from drkit.setup.vault_keys import ensure_key
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.servers import HollowServer, hollow_network
@@ -32,11 +34,12 @@ from tests.support.kube.refill_objects import (
     sealing_key,
     secret,
 )
+from tests.support.recovery_key import CREATE_KEY, KEY_FILE, take_recovery_key
 from tests.support.site import PASSPHRASE, Site
 
 pytestmark = pytest.mark.slow
 
-REFILL = ("restore", "--escrow=escrow.age", "--kubeconfig=kubeconfig", "--confirm=k3s")
+REFILL = ("restore", f"--recovery-key={KEY_FILE}", "--kubeconfig=kubeconfig", "--confirm=k3s")
 DATA = {"persistentVolumeClaim": {"claimName": "data"}}
 PHOTOS = {"hostPath": {"path": "/mnt/photos"}}
 
@@ -50,8 +53,12 @@ def test_rebuilt_cluster_gets_its_data_and_is_adopted(site: Site, tmp_path_facto
         install(old, owner)
         deploy_by_hand(old)
         old.run(f"for place in {STORAGE}/*_data /mnt/photos; do rm -f $place/*; echo precious >$place/orders; done")
+        own_key = ensure_key(owner.path / "node-key", KEY_COMMENT)
+        old.run("cat >>/root/.ssh/authorized_keys", own_key)
         protect(owner, blank)
 
+        # The owner's installer knows only the owner's key.
+        shutil.copytree(owner.path / ".ssh", blank.path / ".ssh")
         new = network.boot("new")
         install(new, blank)
         assert_impostors_are_refused(old, new, owner.path / ".ssh/id_ed25519", blank.path / "kubeconfig")
@@ -72,6 +79,7 @@ def test_rebuilt_cluster_gets_its_data_and_is_adopted(site: Site, tmp_path_facto
 
         done = [finding["subject"] for finding in report["adoption"] if finding["severity"] == "ok"]
         assert {"configuration", "backup", "verification"} <= set(done)
+        assert own_key in new.run("cat /root/.ssh/authorized_keys")
         assert "has its data already" in blank.run(*REFILL, expect=14).err
 
 
@@ -126,20 +134,18 @@ def apply(server: HollowServer, objects: list[Object], manager: str) -> None:
 
 
 def protect(owner: Site, blank: Site) -> None:
-    """Take a backup, and give the blank machine a bundle and its key."""
-    identity = pyrage.x25519.Identity.generate()
-    (blank.path / "escrow.key").write_text(f"{identity}\n")
+    """Take a backup, and give the blank machine the recovery key."""
     (owner.path / "passphrase").write_text(PASSPHRASE)
 
-    ssh = {"user": "root", "key": ".ssh/id_ed25519", "known_hosts": ".ssh/known_hosts"}
+    ssh = {"user": "root", "key": "node-key", "known_hosts": ".ssh/known_hosts"}
     config = {
         "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},
         "vaults": {"cluster": {"url": str(owner.vault), "passphrase": {"file": "passphrase"}}},
-        "escrow": {"recipients": [str(identity.to_public())]},
     }
     owner.config.write_text(json.dumps(config))
     owner.run("backup")
-    owner.run("keys", "export", f"--output={blank.path}/escrow.age")
+    owner.run(*CREATE_KEY)
+    take_recovery_key(owner.path, blank.path)
 
 
 def assert_impostors_are_refused(old: HollowServer, new: HollowServer, key: Path, kubeconfig: Path) -> None:

@@ -34,7 +34,7 @@ from tests.support.chart import Render, render
 from tests.support.hetzner.old_cluster import client, project_state
 from tests.support.hollow.hetzner_backend import hollow_hetzner
 from tests.support.hollow.host_programs import APT, install
-from tests.support.hollow.owner import init, network, owner, take_escrow
+from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.hollow.shapes import SHAPES, Dns, ShapedCluster
 from tests.support.rehearsal_records import LEDGER_OF_AN_OLD_JOB
@@ -85,12 +85,12 @@ def test_job_is_killed_cleans_up_and_makes_the_cluster_safe(owner: Site, product
     consent = owner.run("init", "--no-input", "--rehearsal-budget=1").out
     assert "costs 0.02 EUR for each started hour" in consent
     assert consent.endswith("next: drkit rehearse\n")
-    take_escrow(owner, owner.path)
+    take_key(owner, owner.path)
 
     service = as_service(owner)
     before = project_state(production.api)
     assert "the first rehearsal waits" in service.run(*JOB).out
-    assert owner.run("status").out.startswith("k3s: BACKED UP, REBUILD NOT REHEARSED\n")
+    assert owner.run("status").out.startswith("k3s: BACKED UP, REBUILD NOT REHEARSED (accepted")
 
     (owner.path / LEDGER).write_text(LEDGER_OF_AN_OLD_JOB)
     job = service.start(*JOB)
@@ -103,9 +103,9 @@ def test_job_is_killed_cleans_up_and_makes_the_cluster_safe(owner: Site, product
     assert project_state(production.api) == before
 
     status = owner.run("status").out
-    assert status.startswith("k3s: SAFE\n"), status
+    assert status.startswith("k3s: SAFE (accepted"), status
     assert re.search(r"RTO of a full restore +\d", status)
-    assert re.search("datastore .* restored", status)
+    assert re.search("the cluster itself .* ago", status)
 
     assert "no rehearsal is due" in service.run(*JOB).out
     attempts = json.loads((owner.path / LEDGER).read_text())["attempts"]
@@ -123,6 +123,7 @@ def test_pod_of_the_chart_rehearses_with_its_own_secrets_and_roles(owner: Site, 
             update_config(
                 owner.path / CONFIG, {("vaults", vault, "url"): box.url(vault), ("vaults", vault, "ssh"): login}
             )
+        owner.environment["HCLOUD_READ_TOKEN"] = production.api.read_only_token
         owner.run("init", "--no-input", "--no-traffic", "--kubernetes", "--rehearsal-budget=1")
 
         release = render(yaml.safe_load((owner.path / CONFIG).read_text()))

@@ -8,11 +8,9 @@ from typing import Any
 import pytest
 
 from drkit.common import state
-from drkit.common.clock import parse_timestamp
 from drkit.config.model import Config
 from drkit.service.schedule.job_records import lock_name, read_scheduler_facts
 from drkit.service.status.assess import assess_status
-from drkit.service.status.facts import EscrowFacts
 from drkit.service.status.model import (
     AT_RISK,
 )
@@ -39,7 +37,6 @@ def test_onsite_vault_is_a_risk_unless_the_same_source_has_another_vault(url: st
     onsite = find_onsite_vaults(config, [source(), source("datastore", vault="cluster")])
     assert risks(onsite_vaults=onsite) == ["onsite/databases"]
     assert not find_onsite_vaults(config, [source(), source(vault="cluster")])
-    assert not find_onsite_vaults(configure({"url": url, "offsite": True}), [source()])
 
 
 def test_innermost_mount_decides() -> None:
@@ -51,21 +48,7 @@ def test_innermost_mount_decides() -> None:
 
 def test_next_backup_must_be_scheduled() -> None:
     assert risks(scheduler=read_scheduler_facts(configure({}))) == ["scheduler"]
-    assert risks(scheduler=read_scheduler_facts(configure({}, schedule={"external": True}))) == []
+    assert risks(scheduler=read_scheduler_facts(configure({}, schedule={"external": True}))) == ["external-schedule"]
     with state.exclusive_lock(lock_name("cluster"), "drkit schedule run", 0, RuntimeError, lambda _: None):
         assert risks(scheduler=read_scheduler_facts(configure({}))) == []
         assert risks(scheduler=read_scheduler_facts(configure({"schedule": None}))) == ["scheduler/databases"]
-
-
-@pytest.mark.parametrize(
-    "flaw",
-    [
-        {"missing": ("k3s-token",)},
-        {"local_file": "/root/b.age"},
-        {"error": "bad key"},
-        {"has_old_config": True},
-        {"was_opened": False},
-    ],
-)
-def test_flawed_escrow_is_a_risk(flaw: dict[str, Any]) -> None:
-    assert risks(escrow=EscrowFacts(parse_timestamp("2026-03-01T00:00:00Z"), **flaw)) == ["escrow"]
