@@ -19,6 +19,13 @@ from drkit.cli.main import app
 from drkit.common.text_format import wrap_text
 from drkit_lab.demo.terminal import _STYLES
 
+_VERDICT = """
+import os, sys
+from drkit.cli.common import print_verdict
+os.dup2(2, 1)
+os.environ["NO_COLOR"] = sys.argv[1]
+print_verdict("k3s: SAFE", "green")
+"""
 _EVERY_STYLE = """
 from drkit.common.progress import make_reporter
 with make_reporter() as reporter, reporter.task("size unknown"), reporter.task("size known") as task:
@@ -48,13 +55,20 @@ def sources_matching(pattern: str) -> list[str]:
     return [str(file.relative_to(package)) for file in package.rglob("*.py") if re.search(pattern, file.read_text())]
 
 
-def test_only_style_is_bold() -> None:
+def test_only_style_of_progress_is_bold() -> None:
     screen = on_terminal("-c", _EVERY_STYLE)
     assert "━" in screen
     assert set(re.findall(r"\x1b\[([\d;]*)m", screen)) == {"0", "1"}
     # pg_restore.py only removes the colors of that program's messages.
     styled = sources_matching(r"(from|import) rich\b|\\x1b|\\033|secho|typer\.style")
-    assert sorted(styled) == ["common/progress.py", "sources/postgres/load/pg_restore.py"]
+    assert sorted(styled) == ["cli/common.py", "common/progress.py", "sources/postgres/load/pg_restore.py"]
+
+
+@pytest.mark.parametrize(("no_color", "codes"), [("", {"0", "1", "32"}), ("1", set())])
+def test_verdict_has_a_color_of_the_terminal(no_color: str, codes: set[str]) -> None:
+    screen = on_terminal("-c", _VERDICT, no_color)
+    assert "k3s: SAFE" in screen
+    assert set(re.findall(r"\x1b\[([\d;]*)m", screen)) == codes
 
 
 def test_demo_adds_only_red() -> None:
