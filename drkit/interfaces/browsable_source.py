@@ -22,6 +22,9 @@ class ItemState(NamedTuple):
 class BrowsableKind(Protocol):
     """A ``SourceKind`` that can list the items in a backup."""
 
+    content: ClassVar[str] = ""
+    """What an application keeps in it, as in "the last 5 h of files". Empty if it has no application's data."""
+
     reads_to_list: ClassVar[bool]
     """Whether ``list_items`` reads the archive, which takes time. Otherwise the descriptor has the answer."""
 

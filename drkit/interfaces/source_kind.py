@@ -86,9 +86,6 @@ class SourceKind(Generic[D]):
     traits: ClassVar[SourceTraits] = SourceTraits()
     """How retention and the selection for a restore treat its sources."""
 
-    content: ClassVar[str] = ""
-    """What an application keeps in it, as in "the last 5 h of files". Empty if it has no application's data."""
-
     read_in_parallel: ClassVar[bool] = False
     """Whether its sources are small and on different machines, so that a backup reads several at once."""
     restores_to_verify: ClassVar[bool] = False

@@ -23,7 +23,7 @@ from drkit.common.text_format import (
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
 from drkit.restore.report import RestoreReport, open_tasks
-from drkit.sources.kinds import find_kind
+from drkit.sources.kinds import content_of
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.points.archive_names import point_time
 
@@ -151,7 +151,7 @@ def _format_returned(report: RestoreReport) -> Iterator[str]:
     sources_by_time: dict[datetime, list[str]] = {}
     for planned in report.sources:
         time = point_time(planned.point)
-        if time and find_kind(planned.source).content and planned.source in report.loaded:
+        if time and content_of(planned.source) and planned.source in report.loaded:
             sources_by_time.setdefault(time, []).append(planned.source)
 
     for time, sources in sorted(sources_by_time.items()):

@@ -245,3 +245,15 @@ def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
             names.update(Images.details.of(entry).saved)
 
     return frozenset(names)
+
+
+def parts_of_dump(dump: str) -> tuple[str, ...]:
+    """Return the names of a dump's sources, for ``is_among``. PostgreSQL has one for each database, and its roles."""
+    kind, _, server = dump.partition("/")
+    return (dump, f"{dump}/", f"globals/{server}") if kind == "database" else (dump,)
+
+
+def content_of(source: str) -> str:
+    """Return what an application keeps in a source, such as ``files``; empty if it has no application's data."""
+    kind = find_kind(source)
+    return kind.content if isinstance(kind, BrowsableKind) else ""

@@ -14,8 +14,8 @@ from drkit.common.text_format import format_age, join_truncated
 from drkit.config.sections import source_matches
 from drkit.rehearsal.record import SYSTEM, Outcome
 from drkit.service.status.model import ApplicationStatus, AssessedSource, ClusterStatus, PossibleLoss
-from drkit.sources.kinds import find_kind
-from drkit.vault.points.applications import Application, Protection, is_among, parts_of_dump
+from drkit.sources.kinds import content_of, parts_of_dump
+from drkit.vault.points.applications import Application, Protection, is_among
 
 CLUSTER_ROW = "the cluster itself"
 """No namespace can have this name."""
@@ -34,7 +34,7 @@ def summarize_applications(status: ClusterStatus) -> tuple[ApplicationStatus, ..
 
     rows = [_namespace_row(application) for application in status.applications]
     for source in _unclaimed(existing, rows):
-        if find_kind(source.kind).content:
+        if content_of(source.source):
             rows.append(ApplicationStatus(name=source.source, undo=source.source, parts=parts_of_dump(source.source)))
 
     cluster_rows = []
@@ -66,7 +66,7 @@ def _assess(status: ClusterStatus, row: ApplicationStatus, existing: Iterable[As
     names = tuple(source.source for source in sources)
 
     # A database server's roles belong to it, but a user does not count them as its data.
-    data = sources if row.name == CLUSTER_ROW else [source for source in sources if find_kind(source.kind).content]
+    data = sources if row.name == CLUSTER_ROW else [source for source in sources if content_of(source.source)]
     losses = list(_find_losses(status, data))
     if _has_data_without_backup(status, row.name, names):
         losses.append(PossibleLoss(content="new data", seconds=None))
@@ -91,7 +91,7 @@ def _find_losses(status: ClusterStatus, sources: Iterable[AssessedSource]) -> It
     """Yield the largest loss of each kind of content."""
     by_content: dict[str, list[AssessedSource]] = {}
     for source in sources:
-        by_content.setdefault(find_kind(source.kind).content or _CLUSTER_CONTENT, []).append(source)
+        by_content.setdefault(content_of(source.source) or _CLUSTER_CONTENT, []).append(source)
 
     for content, similar in by_content.items():
         periods = [_unprotected_seconds(status, source) for source in similar]

@@ -40,8 +40,9 @@ from drkit.sources.inventory.server_processes import (
 from drkit.sources.inventory.storage import ClusterStorage, Mount
 from drkit.sources.inventory.time_limit import TimeLimit
 from drkit.sources.inventory.volumes import FoundVolume
+from drkit.sources.kinds import parts_of_dump
 from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, without_kind
-from drkit.vault.points.applications import DataItem, Protection, parts_of_dump
+from drkit.vault.points.applications import DataItem, Protection
 
 _log = logging.getLogger(__name__)
 

@@ -15,9 +15,10 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 
+from drkit.sources.kinds import parts_of_dump
 from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, VolumeDetails
 from drkit.steps.plan_draft import PlanDraft
-from drkit.vault.points.applications import is_among, parts_of_dump
+from drkit.vault.points.applications import is_among
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.descriptor import SourceEntry
 

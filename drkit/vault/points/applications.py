@@ -58,12 +58,6 @@ def is_among(source: str, names: Iterable[str]) -> bool:
     return any(source == name or (name.endswith("/") and source.startswith(name)) for name in names)
 
 
-def parts_of_dump(dump: str) -> tuple[str, ...]:
-    """Return the names of a dump's sources, for ``is_among``. PostgreSQL has one for each database, and its roles."""
-    kind, _, server = dump.partition("/")
-    return (dump, f"{dump}/", f"globals/{server}") if kind == "database" else (dump,)
-
-
 def fallback_of(source: str, applications: Iterable[Application]) -> tuple[str, ...]:
     """Return the sources that have the files of a dump's database. Any other source has none."""
     items = (item for application in applications for item in application.data)

@@ -12,7 +12,7 @@ from typing import ClassVar
 from drkit.common.values import Timestamp, Value
 from drkit.config.sections import CLUSTER, DATABASES
 from drkit.restore.listing import ListedRestore, list_restores
-from drkit.sources.kinds import find_kind
+from drkit.sources.kinds import content_of
 from drkit.steps.restore_summaries import journal_paths
 from drkit.vault.points.applications import is_among
 from drkit.vault.points.descriptor import RESTORED
@@ -92,6 +92,6 @@ def _list_points(oldest_first: Iterable[Point], parts: Sequence[str]) -> Iterato
 
 
 def _select_databases(point: Point, sources: Iterable[str]) -> str:
-    data = [name for name in sources if find_kind(name).content]
+    data = [name for name in sources if content_of(name)]
     has_only_databases = point.has_group(DATABASES) and not point.has_group(CLUSTER)
     return posixpath.commonpath(data) if data and has_only_databases else ""
