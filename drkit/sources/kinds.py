@@ -247,12 +247,6 @@ def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
     return frozenset(names)
 
 
-def parts_of_dump(dump: str) -> tuple[str, ...]:
-    """Return the names of a dump's sources, for ``is_among``. PostgreSQL has one for each database, and its roles."""
-    kind, _, server = dump.partition("/")
-    return (dump, f"{dump}/", f"globals/{server}") if kind == "database" else (dump,)
-
-
 def content_of(source: str) -> str:
     """Return what an application keeps in a source, such as ``files``; empty if it has no application's data."""
     kind = find_kind(source)

@@ -14,7 +14,8 @@ from drkit.common.text_format import format_age, join_truncated
 from drkit.config.sections import source_matches
 from drkit.rehearsal.record import SYSTEM, Outcome
 from drkit.service.status.model import ApplicationStatus, AssessedSource, ClusterStatus, PossibleLoss
-from drkit.sources.kinds import content_of, parts_of_dump
+from drkit.sources.dump_parts import parts_of_dump
+from drkit.sources.kinds import content_of
 from drkit.vault.points.applications import Application, Protection, is_among
 
 CLUSTER_ROW = "the cluster itself"

@@ -27,6 +27,7 @@ from drkit.common.errors import SourceFailed
 from drkit.common.text_format import shorten
 from drkit.common.values import Ref
 from drkit.config.model import Config
+from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.inventory.dumps import Role, ask_roles, choose_source, is_configured, try_dump
 from drkit.sources.inventory.record import DatabaseServer
 from drkit.sources.inventory.server_processes import (
@@ -40,7 +41,6 @@ from drkit.sources.inventory.server_processes import (
 from drkit.sources.inventory.storage import ClusterStorage, Mount
 from drkit.sources.inventory.time_limit import TimeLimit
 from drkit.sources.inventory.volumes import FoundVolume
-from drkit.sources.kinds import parts_of_dump
 from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, without_kind
 from drkit.vault.points.applications import DataItem, Protection
 

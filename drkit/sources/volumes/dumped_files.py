@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 
-from drkit.sources.kinds import parts_of_dump
+from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, VolumeDetails
 from drkit.steps.plan_draft import PlanDraft
 from drkit.vault.points.applications import is_among
