@@ -56,6 +56,7 @@ nav:
   - Rehearse:
       - A rebuild: guides/rehearsals.md
       - Drills: guides/drills.md
+      - In your own tests: guides/pytest.md
       - Upgrades: guides/upgrades.md
       - Audit and patches: guides/audit.md
       - The lab: guides/lab.md

@@ -93,6 +93,12 @@ def _root(
 
 def main() -> None:
     """Run the command line."""
+    prepare_process()
+    app()
+
+
+def prepare_process() -> None:
+    """Set up this process for running one command."""
     # Imports create many long-lived objects: scanning them for cycles is a fifth of a short command's time.
     gc.set_threshold(50_000)
     atexit.register(gc.freeze)
@@ -103,4 +109,3 @@ def main() -> None:
 
     trust_machine_authorities()
     shutdown.start_watchdog()
-    app()

@@ -9,7 +9,7 @@ from drkit.interfaces.source_kind import SourceKind
 from drkit.sources.kinds import KINDS
 from tests.support import ROOT
 
-MAY_NAME_A_KIND = ("sources/", "cli/", "web/", "setup/", "service/", "audit/", "drill/", "browse/")
+MAY_NAME_A_KIND = ("sources/", "api/", "cli/", "web/", "setup/", "service/", "audit/", "drill/", "browse/")
 
 NAMED_BY_THE_USER = {
     ("config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal
+from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.sources.postgres.database_settings import read_stored_settings
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.system_catalog import parse_list_setting
@@ -91,6 +91,15 @@ def read_source_settings(session: SqlSession) -> SourceSettings:
             role_settings[name] = setting.value
 
     return settings
+
+
+def store_source_settings(session: SqlSession, database: str, details: DumpDetails) -> None:
+    """Give a scratch database the settings that all roles had in the source, except those that its server rejects."""
+    settings = details.settings.get(_ALL_ROLES, {})
+    session.execute(set_statement(settings, local=False))
+
+    for name in settings:
+        try_statement(session, f"alter database {quote_identifier(database)} set {quote_identifier(name)} from current")
 
 
 def owner_settings(details: DumpDetails, *, owner: str, schema: str, parser: bool = False) -> dict[str, str]:

@@ -38,7 +38,7 @@ from drkit.sources.postgres.load.result import LoadResult, RefusedKind, RefusedO
 from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.scratch import container, start
 from drkit.sources.postgres.scratch.server import ScratchServer
-from drkit.sources.postgres.source_settings import neutralize_session, set_statement
+from drkit.sources.postgres.source_settings import neutralize_session, set_statement, store_source_settings
 from drkit.sources.postgres.stored_dump import read_globals, unpack_dump
 from drkit.sources.postgres.table_digests import ScriptDigester, TableDigest, diff_digests
 from drkit.vault.points.archive_reader import checked_blocks
@@ -77,12 +77,36 @@ def verify_database(call: VerifyCall) -> list[Finding]:
         PreflightFailed: an extension, a locale or a program is missing.
         VerificationFailed: the archive does not match its descriptor, or cannot be restored.
     """
+    with ExitStack() as stack:
+        _, findings = _restore_in_own_version(call, stack, dumps_again=True)
+        return findings
+
+
+@contextmanager
+def usable_database(call: VerifyCall) -> Iterator[Dsn]:
+    """Yield a restored database for the user to work in. Raises as ``verify_database``, and also if rows differ."""
+    with ExitStack() as stack:
+        dsn, findings = _restore_in_own_version(call, stack, dumps_again=False)
+
+        for finding in findings:
+            message = f"{call.entry.name}: {finding.message}"
+            if finding.is_failure:
+                raise VerificationFailed(message, "drkit verify --deep")
+            call.reporter.warn(message)
+
+        with dsn.connect() as connection:
+            store_source_settings(PsycopgSession(connection), dsn.database, DumpDetails.of(call.entry))
+
+        yield dsn
+
+
+def _restore_in_own_version(call: VerifyCall, stack: ExitStack, *, dumps_again: bool) -> tuple[Dsn, list[Finding]]:
+    """Enter ``restored_database``. If extensions are missing, try again in the image of the original server."""
     details = DumpDetails.of(call.entry)
     major = programs.client_major(details)
 
     try:
-        with restored_database(call, major) as (_, findings):
-            return findings
+        return stack.enter_context(restored_database(call, major, dumps_again=dumps_again))
     except _MissingExtensions as missing:
         has_image = details.pod_server is not None and docker_client.IMAGE_REFERENCE.fullmatch(details.pod_server.image)
         if not (has_image and docker_client.engine_version()):
@@ -90,27 +114,27 @@ def verify_database(call: VerifyCall) -> list[Finding]:
         _log.info("verifying in the source's own image: %s", missing.message)
 
         try:
-            with restored_database(call, major, original=details.pod_server) as (_, findings):
-                return findings
+            return stack.enter_context(restored_database(call, major, details.pod_server, dumps_again=dumps_again))
         except PreflightFailed as error:
             raise PreflightFailed(f"{missing.message}, and {error.message}", missing.hint) from error
 
 
 @contextmanager
 def restored_database(
-    call: VerifyCall, major: int, original: PodServer | None = None
+    call: VerifyCall, major: int, original: PodServer | None = None, *, dumps_again: bool = True
 ) -> Iterator[tuple[Dsn, list[Finding]]]:
     """Do what ``verify_database`` does in a server of this version, and yield the database with the findings.
 
     Args:
         original: run the image of this server, which is as untrusted as the dump.
+        dumps_again: whether to make the second comparison too. It may drop generated columns.
     """
     details = DumpDetails.of(call.entry)
     database = f"verify_{call.entry.sha256[:16]}"
 
     with _scratch_server(call, major, details.versions.extensions, original) as scratch:
         require_room(scratch.dumps.parent.parent, details.disk_bytes)  # the directory above the server's workspace
-        findings = _restore_and_compare(call, details, scratch, database)
+        findings = _restore_and_compare(call, details, scratch, database, dumps_again=dumps_again)
         yield scratch.dsn(database), findings
 
 
@@ -195,7 +219,7 @@ def _scratch_server(
 
 
 def _restore_and_compare(
-    call: VerifyCall, details: DumpDetails, scratch: ScratchServer, database: str
+    call: VerifyCall, details: DumpDetails, scratch: ScratchServer, database: str, *, dumps_again: bool
 ) -> list[Finding]:
     source = call.entry
     target = scratch.dsn(database)
@@ -222,14 +246,15 @@ def _restore_and_compare(
         problems = fingerprints.compare_restored(session, details)
         notes = fingerprints.compare_computed(session, details)
 
-        if loaded.refused:
+        if loaded.refused and dumps_again:
             _drop_generated_columns(session, source)
 
-    restored = _digest_restored_data(scratch, source, database)
-    if loaded.refused_extensions:
-        # The tables of those extensions do not exist. Any other missing table has shown in the fingerprint.
-        archived = {table: digest for table, digest in archived.items() if table in restored}
-    problems += diff_digests(archived, restored)
+    if dumps_again:
+        restored = _digest_restored_data(scratch, source, database)
+        if loaded.refused_extensions:
+            # The tables of those extensions do not exist. Any other missing table has shown in the fingerprint.
+            archived = {table: digest for table, digest in archived.items() if table in restored}
+        problems += diff_digests(archived, restored)
 
     for note in notes:
         call.reporter.note(f"{source.name}: {note}")

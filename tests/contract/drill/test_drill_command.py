@@ -26,6 +26,8 @@ from drkit.sources.k3s.restore.stale_objects import PODS
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import CommandResult, finish
+from tests.support.stages import variants
+from tests.support.user_tests import start_pytest
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -39,6 +41,19 @@ INVALID = 22
 INTERRUPTED = 130
 # A busy machine sends probe requests late, which would make the drill invalid. Lateness has its own tests.
 _TOLERANT_DRKIT = "from drkit.drill.judge import validity; validity.LATE_SECONDS = 60; import drkit.__main__"
+_USERS_TEST = f"""
+import sys
+from datetime import timedelta
+
+def test_plugin_imports_nothing():
+    assert {{name for name in sys.modules if name.startswith("drkit.")}} == {{"drkit.pytest_plugin"}}
+
+def test_page(drill, monkeypatch):
+    monkeypatch.setattr("drkit.api.child_process.DRKIT_ARGV", [sys.executable, "-c", {_TOLERANT_DRKIT!r}])
+    result = drill("page-lost", force=["backup-age"])
+    assert timedelta(0) < result.longest_outage == result.outages["page"] < timedelta.max
+    assert result.reports[0].exists()
+"""
 SCENARIO = """
 title: The only pod of an application is deleted
 steady: {{for: {steady}}}
@@ -110,6 +125,13 @@ class DrillCluster:
             stderr=subprocess.PIPE,
             text=True,
         )
+
+    def start_pytest(self, *options: str, **times: str) -> subprocess.Popen[str]:
+        """Start the drill from a test of the user."""
+        self.write_scenario(**times)
+
+        env = {**os.environ, "XDG_STATE_HOME": str(self.directory / "state")}
+        return start_pytest(self.directory, _USERS_TEST, "--drkit-config=drkit.yaml", *options, env=env)
 
     def recorded(self) -> str:
         """Return the drill record written so far."""
@@ -214,6 +236,43 @@ def test_a_drill_can_be_interrupted_at_any_time(cluster: DrillCluster, moment: s
     assert result.status == INTERRUPTED, result.err
     assert result.json()["error"]["code"] == INTERRUPTED
     assert '"outcome":"interrupted"' in cluster.recorded()
+    assert not cluster.holder()
+
+
+def test_fixture_drills_a_real_cluster_only_with_the_option(cluster: DrillCluster) -> None:
+    refused = finish(cluster.start_pytest("--drkit-production=backups"))
+    assert "1 failed, 1 passed" in refused.out
+    assert "--drkit-production=drills" in refused.out
+    assert not cluster.recorded()
+
+    cluster.replace_after = 2.0
+    allowed = finish(cluster.start_pytest("--drkit-production=drills"))
+    assert allowed.status == 0, allowed.out
+
+
+@pytest.mark.hours
+def test_fixture_keeps_the_refusals_of_the_command(cluster: DrillCluster) -> None:
+    config = cluster.directory / "drkit.yaml"
+    config.write_text(config.read_text().replace("[page-lost]", "[]"))
+
+    refused = finish(cluster.start_pytest("--drkit-production=drills"))
+    assert "drills.allow" in refused.out.partition("CommandFailed: ")[2]
+    assert not cluster.recorded()
+
+
+@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGKILL], in_ci=[signal.SIGINT]))
+def test_fault_is_reverted_when_pytest_ends(cluster: DrillCluster, number: signal.Signals) -> None:
+    cluster.replace_after = None
+    tests = cluster.start_pytest("--drkit-production=drills", duration="10m")
+    until(lambda: '"phase":"confirmed"' in cluster.recorded() or tests.poll() is not None, 300.0, every=0.05)
+    assert cluster.holder()
+
+    tests.send_signal(number)
+    assert finish(tests).status != 0
+    if number == signal.SIGKILL:  # otherwise pytest has waited for drkit
+        until(lambda: not cluster.holder(), 300.0)
+
+    assert '"phase":"reverted"' in cluster.recorded()
     assert not cluster.holder()
 
 

@@ -1,0 +1,1 @@
+"""The user calls drkit from Python, and from pytest."""
