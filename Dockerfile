@@ -1,4 +1,4 @@
-# drkit for pods; see docs/install.md. Python, Borg and PostgreSQL are Debian's, so nothing is compiled.
+# drkit for pods, macOS and Windows; see docs/install.md. Python, Borg and PostgreSQL are Debian's, so nothing is compiled.
 # The layers that change least come first: a change to drkit rebuilds only the last one.
 ARG BASE=debian:trixie-slim
 # The same Debian release for the machine that builds. In QEMU, pip would take ten times as long.
@@ -26,7 +26,7 @@ RUN printf 'path-exclude=%s\n' '/usr/share/doc/*/*' '/usr/share/locale/*' '/usr/
     && useradd --uid 10001 --user-group --home-dir /var/lib/drkit --create-home --shell /usr/sbin/nologin drkit
 
 FROM ${BUILD_BASE} AS builder
-RUN apt-get update && apt-get install -y --no-install-recommends python3-cryptography python3-hatchling python3-pip
+RUN apt-get update && apt-get install -y --no-install-recommends python3-hatchling python3-pip
 
 FROM builder AS libraries
 # Further CA certificates in PEM format, for a proxy in front of PyPI. They stay in this stage.

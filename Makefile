@@ -142,7 +142,7 @@ bench: setup ## measure side by side (BENCH_ARGS="--only restore" to choose); re
 	@$(PYTHON_ENV)/python -m bench $(BENCH_ARGS)
 
 .PHONY: dist
-PARTS ?= python chart amd64 arm64 checksums
+PARTS ?= python chart linux-amd64 linux-arm64 amd64 arm64 checksums
 
 dist: setup ## build and test the files of a release in dist/ (PARTS="python chart" for no images)
 	@rm -rf dist

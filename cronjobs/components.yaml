@@ -24,7 +24,7 @@ verify:
   egress: [copies]
 verify-deep:
   secrets: [databases, cluster, signing, copies]
-  egress: [copies]
+  egress: [copies, downloads]
 prune:
   secrets: [databases, cluster, prune]
   egress: [web]

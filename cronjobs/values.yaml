@@ -25,5 +25,7 @@ kubernetes:
   scratch: "20Gi"
   # The memory limit of each pod.
   memory: "1Gi"
+  # Whether the pods download the database programs that their image does not have. `drkit init` asks.
+  download_programs: null
   # Further environment variables of the pods. They must not be secret.
   env: {}

@@ -312,6 +312,8 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         patch.setenv("DRKIT_INSTALL_SERVICE", "0")
+        patch.setenv("DRKIT_DOWNLOAD_PROGRAMS", "0")
+        patch.setenv("DRKIT_PROGRAMS_DIR", "/nonexistent")  # hides this machine's own downloads
         patch.setenv("DRKIT_RETRY_SECONDS", "0")  # what a test breaks stays broken, unless it tests the retries
         patch.setenv("HCLOUD_ENDPOINT", "http://127.0.0.1:1")  # a test without a stand-in must not reach Hetzner
         patch.setenv("CLOUDFLARE_BASE_URL", "http://127.0.0.1:1")

@@ -10,8 +10,8 @@ jobs:
     strategy:
       matrix:
         include:
-          - {runner: ubuntu-24.04, parts: python chart amd64}
-          - {runner: ubuntu-24.04-arm, parts: arm64}
+          - {runner: ubuntu-24.04, parts: python chart linux-amd64 amd64}
+          - {runner: ubuntu-24.04-arm, parts: linux-arm64 arm64}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 45
     permissions:

@@ -925,6 +925,9 @@ spec:
             - {name: DRKIT_COMPONENT, value: service}
             - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
             - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+            - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+            # Not the shared cache, where one pod could plant a program for the others.
+            - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
             - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
           ports:
             - {name: metrics, containerPort: 9090}
@@ -1056,6 +1059,9 @@ spec:
                 - {name: DRKIT_COMPONENT, value: backup-cluster}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+                # Not the shared cache, where one pod could plant a program for the others.
+                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
                 - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
@@ -1156,6 +1162,9 @@ spec:
                 - {name: DRKIT_COMPONENT, value: backup-databases}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+                # Not the shared cache, where one pod could plant a program for the others.
+                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
                 - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
@@ -1255,6 +1264,9 @@ spec:
                 - {name: DRKIT_COMPONENT, value: drills}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+                # Not the shared cache, where one pod could plant a program for the others.
+                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
                 - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
@@ -1359,6 +1371,9 @@ spec:
                 - {name: DRKIT_COMPONENT, value: drills-away}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+                # Not the shared cache, where one pod could plant a program for the others.
+                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
                 - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
@@ -1460,6 +1475,9 @@ spec:
                 - {name: DRKIT_COMPONENT, value: prune}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+                # Not the shared cache, where one pod could plant a program for the others.
+                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
                 - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
@@ -1559,6 +1577,9 @@ spec:
                 - {name: DRKIT_COMPONENT, value: verify}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+                # Not the shared cache, where one pod could plant a program for the others.
+                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
                 - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
@@ -1659,6 +1680,9 @@ spec:
                 - {name: DRKIT_COMPONENT, value: verify-deep}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
+                # Not the shared cache, where one pod could plant a program for the others.
+                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
                 - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}

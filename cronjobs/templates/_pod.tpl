@@ -65,6 +65,9 @@ containers:
       - {name: DRKIT_COMPONENT, value: {{ $name }}}
       - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
       - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+      - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "{{ if $settings.download_programs }}1{{ else }}0{{ end }}"}
+      # Not the shared cache, where one pod could plant a program for the others.
+      - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
       {{- if not (hasKey ($settings.env | default dict) "SSL_CERT_FILE") }}
       - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
       {{- end }}

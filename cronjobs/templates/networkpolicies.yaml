@@ -13,6 +13,14 @@
 {{- end }}
 {{- $_ := set $ports "copies" list }}
 {{- $proxies := pick $settings.env "HTTPS_PROXY" "https_proxy" "HTTP_PROXY" "http_proxy" | values | sortAlpha | compact }}
+{{- $_ := set $ports "downloads" list }}
+{{- if $settings.download_programs }}
+  {{- $_ := set $ports "downloads" (list 80 443) }}
+  {{- range $proxies }}
+    {{- $port := contains "://" . | ternary . (print "http://" .) | include "drkit.port" }}
+    {{- $_ := set $ports "downloads" (append $ports.downloads $port) }}
+  {{- end }}
+{{- end }}
 {{- range .Values.copies }}
   {{- range prepend $proxies .url }}
     {{- $url := contains "://" . | ternary . (print "http://" .) }}

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from drkit.api.errors import CommandFailed
 from drkit.api.results import Document
 from drkit.common.errors import EXIT_CODES
-from drkit.common.process import DRKIT_ARGV
+from drkit.common.process import DRKIT_ARGV, SETPRIV
 
 
 class CommandResult(NamedTuple):
@@ -72,7 +72,7 @@ def start_child(argv: Sequence[str], *, stdin: int = subprocess.DEVNULL) -> Iter
 
     The wait needs no limit, because drkit enforces its own.
     """
-    command = ["setpriv", "--pdeathsig", "TERM", "--", *argv]
+    command = [SETPRIV, "--pdeathsig", "TERM", "--", *argv]
 
     with subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE) as child:
         try:

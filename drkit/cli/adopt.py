@@ -14,6 +14,7 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
+from drkit.cli.download_prompt import offers_downloads
 
 
 def add_to(app: typer.Typer) -> None:
@@ -22,6 +23,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+@offers_downloads
 def adopt(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Protect the restored cluster from this machine.
 

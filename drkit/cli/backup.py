@@ -23,6 +23,7 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
+from drkit.cli.download_prompt import offers_downloads
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import UsageError
 from drkit.common.text_format import format_size, printable
@@ -49,6 +50,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+@offers_downloads
 def backup(
     what: Annotated[BackupScope | None, typer.Argument(help="Back up only this group. Default: everything.")] = None,
     keep: Annotated[

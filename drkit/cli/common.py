@@ -336,7 +336,7 @@ def require_cluster_name(cluster: str, *, confirmation: str, consequence: str) -
         UsageError: the name is missing or wrong.
     """
     answer = confirmation
-    if not answer and _is_interactive():
+    if not answer and is_interactive():
         print_notice(printable(consequence))
         print(f"type the cluster's name ({cluster}) to continue: ", end="", file=sys.stderr, flush=True)
         answer = sys.stdin.readline().strip()
@@ -354,5 +354,6 @@ def require_cluster_name(cluster: str, *, confirmation: str, consequence: str) -
         )
 
 
-def _is_interactive() -> bool:
+def is_interactive() -> bool:
+    """Return whether the user can see a prompt on stderr, and answer it."""
     return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()

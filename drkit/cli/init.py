@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, reporter, show_json
+from drkit.cli.download_prompt import offers_downloads
 from drkit.common.errors import SourceFailed, UsageError
 
 _CONFIG_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
@@ -25,6 +26,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+@offers_downloads
 def init(
     config_file: Annotated[
         Path | None, typer.Option("--config", callback=repeat_config_in_hints, help=_CONFIG_HELP)

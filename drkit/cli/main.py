@@ -1,4 +1,4 @@
-"""The entry point, which registers all commands."""
+"""The root of the command line, which registers all commands."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def _root(
 def main() -> None:
     """Run the command line."""
     prepare_process()
-    app()
+    app(prog_name="drkit")
 
 
 def prepare_process() -> None:

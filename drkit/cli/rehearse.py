@@ -25,6 +25,7 @@ from drkit.cli.common import (
     show_json,
     write_report,
 )
+from drkit.cli.download_prompt import offers_downloads
 from drkit.cli.restore_options import (
     AllowDataLossOption,
     AtOption,
@@ -71,6 +72,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+@offers_downloads
 def rehearse(
     context: typer.Context,
     to: TargetOption = "",

@@ -27,6 +27,7 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
+from drkit.cli.download_prompt import offers_downloads
 from drkit.cli.restore_options import (
     AllowDataLossOption,
     AtOption,
@@ -75,6 +76,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+@offers_downloads
 def restore(
     ctx: typer.Context,
     to: TargetOption = "",
@@ -195,6 +197,7 @@ def _open_for_restore(config_file: Path | None, from_vault: str, started: float)
 
 
 @handle_errors
+@offers_downloads
 def extract(
     into: Annotated[Path, typer.Option("--output", metavar="DIR", help="The directory to write to.")],
     only: OnlyOption = None,

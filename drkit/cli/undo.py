@@ -26,6 +26,7 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_targets
+from drkit.cli.download_prompt import offers_downloads
 from drkit.cli.restore_options import (
     AllowDataLossOption,
     AtOption,
@@ -58,6 +59,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+@offers_downloads
 def undo(
     names: Annotated[
         list[str], typer.Argument(help="NAMESPACE, NAMESPACE/KIND/NAME, NAMESPACE/CLAIM:PATH or database/NAME[:TABLE].")

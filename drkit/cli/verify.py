@@ -29,6 +29,7 @@ from drkit.cli.common import (
     show_json_with_error,
 )
 from drkit.cli.completion import complete_vaults_and_copies
+from drkit.cli.download_prompt import offers_downloads
 from drkit.common.errors import PreflightFailed, UsageError, VerificationFailed
 from drkit.common.text_format import format_age, printable
 
@@ -60,6 +61,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+@offers_downloads
 def verify(
     point: Annotated[
         str,

@@ -20,7 +20,7 @@ _BUNDLE_VARIABLES = ("REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE", "CURL_CA_BUNDLE")
 """For the clients that read one file and no directory."""
 TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_BUNDLE_VARIABLES)
 
-_SYSTEM_FILES = (
+SYSTEM_FILES = (
     "/etc/ssl/certs/ca-certificates.crt",  # Debian, Ubuntu, Alpine, Arch
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",  # Fedora, RHEL
     "/etc/ssl/ca-bundle.pem",  # openSUSE
@@ -112,7 +112,7 @@ def _accept_what_curl_accepts() -> None:
 
 def _machine_file() -> str:
     """Return the path of the file with this machine's authorities, or an empty string if there is none."""
-    readable_files = (name for name in _SYSTEM_FILES if os.access(name, os.R_OK))
+    readable_files = (name for name in SYSTEM_FILES if os.access(name, os.R_OK))
     return os.environ.get("SSL_CERT_FILE") or next(readable_files, "")
 
 

@@ -44,6 +44,9 @@ from drkit.common.streams import widen_pipe, write_all
 
 DRKIT_ARGV = (sys.executable, "-P", "-m", "drkit")
 """Runs drkit with the current interpreter. ``-P`` prevents imports from the working directory."""
+_OWN_SETPRIV = Path(sys.executable).with_name("setpriv")
+SETPRIV = str(_OWN_SETPRIV) if _OWN_SETPRIV.exists() else "setpriv"
+"""The installer adds this program if the machine's own is missing or too old."""
 TAIL_LINES = 12
 """The number of trailing output lines in an error message."""
 
@@ -206,7 +209,7 @@ def setpriv_prefix(user: str | None) -> list[str]:
     options = ["--pdeathsig", "KILL"]
     if user is not None:
         options += ["--reuid", user, "--regid", _primary_group(user), "--clear-groups"]
-    return ["setpriv", *options, "--"]
+    return [SETPRIV, *options, "--"]
 
 
 def _primary_group(user: str) -> str:

@@ -20,7 +20,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
@@ -51,6 +51,10 @@ _MAX_MESSAGE_LENGTH = 4000
 _log = logging.getLogger(__name__)
 _recent_messages: deque[tuple[float, str]] = deque(maxlen=1000)
 """The Unix time and the text of each message that ``save_log`` would save."""
+
+_drawing: list[TerminalReporter] = []
+"""The reporters whose bars are on the terminal."""
+_terminal_lock = threading.RLock()
 
 
 class LogLevel(StrEnum):
@@ -221,6 +225,20 @@ def make_reporter() -> TerminalReporter | PlainReporter | JsonReporter:
     return PlainReporter()
 
 
+def current_reporter() -> AbstractContextManager[Reporter]:
+    """Return the reporter that draws on the terminal, or else a new one. It is for rare work that is passed none."""
+    return nullcontext(_drawing[-1]) if _drawing else make_reporter()
+
+
+@contextmanager
+def terminal_paused() -> Iterator[None]:
+    """Keep the bars and the notes of all other threads off the terminal, for a prompt."""
+    with _terminal_lock, ExitStack() as stack:
+        for reporter in reversed(_drawing):
+            stack.enter_context(reporter.paused())
+        yield
+
+
 class JsonReporter:
     """Reports progress as JSON lines: every ten seconds, and when a task ends."""
 
@@ -341,10 +359,12 @@ class TerminalReporter:
             console=Console(stderr=True, no_color=True),
         )
         self._progress.start()
+        _drawing.append(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._progress is not None:
+            _drawing.remove(self)
             self._progress.stop()
             self._progress = None
 
@@ -392,7 +412,8 @@ class TerminalReporter:
 
         console = self._progress.console if self._progress is not None else Console(stderr=True)
         wrapped = wrap_text(_for_display(text), console.width)
-        console.print(wrapped, soft_wrap=True, style=style, markup=False, highlight=False)
+        with _terminal_lock:
+            console.print(wrapped, soft_wrap=True, style=style, markup=False, highlight=False)
 
 
 class _Bar:

@@ -47,5 +47,7 @@ class KubernetesConfig(Model):
     """The temporary space of a job. A deep verification needs room for the largest database."""
     memory: Size = "1Gi"
     """The memory limit of each pod."""
+    download_programs: bool | None = None
+    """Whether the pods download the database programs that their image does not have. ``drkit init`` asks."""
     env: dict[str, str] = {}
     """Further environment variables of the pods. They must not be secret."""

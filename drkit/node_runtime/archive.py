@@ -10,30 +10,32 @@ import gzip
 import hashlib
 import io
 import os
-import re
 import sys
 import tarfile
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from drkit import __version__
 from drkit.node_runtime.debian_mirror import SUITE, download_packages
+from drkit.node_runtime.debian_packages import PackedFile, select_files
 
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 """Debian's name for each result of ``uname -m``."""
 BUNDLED = Path(sys.prefix, "share/drkit/node-runtime")
 """The archives that were installed with drkit, as in its image."""
 
-_PYTHON = "python3.13"
-_PACKAGES = (
-    f"{_PYTHON}-minimal",
-    f"lib{_PYTHON}-minimal",
-    f"lib{_PYTHON}-stdlib",
+PYTHON = "python3.13"
+PYTHON_AND_BORG = (
+    f"{PYTHON}-minimal",
+    f"lib{PYTHON}-minimal",
+    f"lib{PYTHON}-stdlib",
     "borgbackup",
     "python3-msgpack",
     "python3-packaging",
+)
+_PACKAGES = (
+    *PYTHON_AND_BORG,
     "libacl1",
     "libbz2-1.0",
     "libc6",
@@ -56,9 +58,9 @@ _PACKAGES = (
 )
 
 _PLACES = {
-    rf"usr/bin/({_PYTHON})": r"bin/\1",
+    rf"usr/bin/({PYTHON})": r"bin/\1",
     r"usr/lib/\w+-linux-gnu/([^/]+\.so[.\d]*)": r"lib/\1",
-    rf"usr/lib/(?:{_PYTHON}|python3/dist-packages)/(.+)": rf"lib/{_PYTHON}/\1",
+    rf"usr/lib/(?:{PYTHON}|python3/dist-packages)/(.+)": rf"lib/{PYTHON}/\1",
     r"usr/share/doc/([^/]+)/copyright": r"licenses/\1",
 }
 """Which files of the packages are taken, and their paths in the runtime."""
@@ -76,16 +78,13 @@ _LAUNCHER = f"""\
 #!/bin/sh
 root=${{0%/bin/python}}
 export OPENSSL_CONF=/dev/null
-exec "$root"/lib/ld-linux-* --inhibit-cache --library-path "$root/lib" --argv0 "$0" "$root/bin/{_PYTHON}" -I -S "$@"
+exec "$root"/lib/ld-linux-* --inhibit-cache --library-path "$root/lib" --argv0 "$0" "$root/bin/{PYTHON}" -I -S "$@"
 """
 
 _RECIPE = repr((SUITE, _PACKAGES, _PLACES, _UNUSED, _LAUNCHER))
 VERSION = f"{__version__}-{hashlib.sha256(_RECIPE.encode()).hexdigest()[:8]}"
 """Each release of drkit assembles the runtime again, and so brings Debian's latest fixes to the nodes."""
 
-_AR_MAGIC = b"!<arch>\n"
-_AR_HEADER_BYTES = 60
-_AR_SIZE_FIELD = slice(48, 58)
 _MODIFIED = 1_700_000_000
 """The time of all files. GNU tar warns of the time 0."""
 
@@ -95,12 +94,6 @@ class Archive(NamedTuple):
 
     content: bytes
     sha256: str
-
-
-class _File(NamedTuple):
-    path: str
-    content: bytes = b""
-    link_target: str = ""
 
 
 def find_archive(directory: Path, architecture: str) -> Archive | None:
@@ -120,9 +113,9 @@ def write_archive(directory: Path, architecture: str) -> Archive:
     Raises:
         SourceFailed: see ``download_packages``.
     """
-    files = [_File("bin/python", _LAUNCHER.encode())]
+    files = [PackedFile("bin/python", _LAUNCHER.encode())]
     for package in download_packages(_PACKAGES, architecture):
-        files.extend(_select_files(package))
+        files.extend(select_files(package, _PLACES, _UNUSED))
 
     content = _pack([*files, _checksums(files)])
     archive = Archive(content, hashlib.sha256(content).hexdigest())
@@ -144,60 +137,21 @@ def _file_name(architecture: str, sha256: str) -> str:
     return f"{VERSION}-{architecture}-{sha256}.tar.gz"
 
 
-def _select_files(package: bytes) -> Iterator[_File]:
-    with tarfile.open(fileobj=io.BytesIO(_data_of(package))) as members:
-        for member in members:
-            path = _place_of(member.name.removeprefix("./"))
-            if path is None or member.isdir():
-                continue
-
-            if member.issym():
-                yield _File(path, link_target=member.linkname)
-            elif content := members.extractfile(member):
-                yield _File(path, content.read())
-
-
-def _data_of(package: bytes) -> bytes:
-    """Return the compressed tar archive with a package's files; see deb(5) and ar(5)."""
-    stream = io.BytesIO(package.removeprefix(_AR_MAGIC))
-    while True:
-        header = stream.read(_AR_HEADER_BYTES)
-        size = int(header[_AR_SIZE_FIELD])
-        if header.startswith(b"data.tar"):
-            return stream.read(size)
-
-        padding = size % 2
-        stream.seek(size + padding, io.SEEK_CUR)
-
-
-def _place_of(name: str) -> str | None:
-    if re.search(_UNUSED, name):
-        return None
-
-    for pattern, place in _PLACES.items():
-        if match := re.fullmatch(pattern, name):
-            return match.expand(place)
-
-    return None
-
-
-def _checksums(files: list[_File]) -> _File:
+def _checksums(files: list[PackedFile]) -> PackedFile:
     lines = [f"{hashlib.sha256(file.content).hexdigest()}  {file.path}\n" for file in files if not file.link_target]
-    return _File("SHA256SUMS", "".join(lines).encode())
+    return PackedFile("SHA256SUMS", "".join(lines).encode())
 
 
-def _pack(files: list[_File]) -> bytes:
+def _pack(files: list[PackedFile]) -> bytes:
     """Return an archive that depends only on the files. Every user can read them."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.USTAR_FORMAT) as archive:
         for file in sorted(files):
-            is_program = file.path.startswith(("bin/", "lib/ld-linux-"))
-
             entry = tarfile.TarInfo(file.path)
             entry.type = tarfile.SYMTYPE if file.link_target else tarfile.REGTYPE
             entry.linkname = file.link_target
             entry.size = len(file.content)
-            entry.mode = 0o755 if is_program else 0o644
+            entry.mode = file.mode
             entry.mtime = _MODIFIED
             archive.addfile(entry, io.BytesIO(file.content))
 

@@ -28,28 +28,48 @@ MIRROR_VARIABLE = "DRKIT_DEBIAN_MIRROR"
 
 _PYTHON_APT_TEMPLATE = Path("/usr/share/python-apt/templates/Debian.info")
 """Names Debian's main mirror, also on Ubuntu."""
+_PUBLIC_MIRROR = "https://mirrors.kernel.org/debian"
+"""For a machine without apt."""
+_LIBRARY = re.compile(r"(?:^|, )(?!\S+-perl)(z?lib[\w.+-]+)")
+"""Finds the shared libraries in the field ``Depends``. Of several alternatives, the first one counts."""
 _MIRROR_LIST = "mirror+file:"
 _TIMEOUT_SECONDS = 60
 _MAX_FILE_BYTES = 64 * 1024**2
 _PARALLEL_DOWNLOADS = 4
 
 
-def download_packages(names: Sequence[str], architecture: str) -> list[bytes]:
-    """Return the ``.deb`` files of packages, without their dependencies.
+def download_packages(
+    names: Sequence[str], architecture: str, suite: str = SUITE, *, with_libraries: bool = False
+) -> list[bytes]:
+    """Return the ``.deb`` files of packages. Of their dependencies, at most the shared libraries are added.
 
     Raises:
-        SourceFailed: no mirror is known, it cannot be reached, or it has sent something that Debian has not signed.
+        SourceFailed: the mirror cannot be reached, or has sent something that Debian has not signed.
     """
     mirror = _find_mirror().rstrip("/")
-    index = _download_index(mirror, architecture)
+    index = _download_index(mirror, suite, architecture)
+
+    packages: dict[str, dict[str, str]] = {}
+    pending = list(names)
+    while pending:
+        name = pending.pop(0)
+        if name not in packages:
+            packages[name] = _find_package(index, name)
+            if with_libraries:
+                pending += _list_libraries(packages[name])
 
     with ThreadPoolExecutor(_PARALLEL_DOWNLOADS) as pool:
-        return list(pool.map(partial(_download_package, mirror, index), names))
+        return list(pool.map(partial(_download_package, mirror), packages.values()))
 
 
 def apt_mirror() -> str | None:
     """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
-    argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
+    # Before the first `apt-get update`, as in an image, apt knows the name of the release but not its origin.
+    return _ask_apt("Origin: Debian") or _ask_apt("--no-release-info", f"Release: {SUITE}", "Component: main")
+
+
+def _ask_apt(*conditions: str) -> str | None:
+    argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", *conditions]
     try:
         result = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     except FileNotFoundError:
@@ -65,9 +85,7 @@ def apt_mirror() -> str | None:
 
 def _find_mirror() -> str:
     mirror = os.environ.get(MIRROR_VARIABLE) or apt_mirror() or _search_file(_PYTHON_APT_TEMPLATE, r"^BaseURI: (\S+)")
-    if not mirror:
-        raise SourceFailed("this machine's apt knows no Debian mirror", final=True)
-    return mirror
+    return mirror or _PUBLIC_MIRROR
 
 
 def _search_file(path: Path, pattern: str) -> str | None:
@@ -77,10 +95,10 @@ def _search_file(path: Path, pattern: str) -> str | None:
     return None
 
 
-def _download_index(mirror: str, architecture: str) -> str:
-    url = f"{mirror}/dists/{SUITE}/InRelease"
+def _download_index(mirror: str, suite: str, architecture: str) -> str:
+    url = f"{mirror}/dists/{suite}/InRelease"
     try:
-        release = signed_text(_download(url))
+        release = signed_text(_download(url), suite)
     except ValueError as error:
         raise SourceFailed(f"{url} is refused: {error}") from error
 
@@ -92,20 +110,27 @@ def _download_index(mirror: str, architecture: str) -> str:
     # The name with the digest is right even while the mirror is updated, but not every mirror has it.
     sha256 = entry["sha256"]
     try:
-        index = _download_checked(f"{mirror}/dists/{SUITE}/{directory}/by-hash/SHA256/{sha256}", sha256)
+        index = _download_checked(f"{mirror}/dists/{suite}/{directory}/by-hash/SHA256/{sha256}", sha256)
     except SourceFailed:
-        index = _download_checked(f"{mirror}/dists/{SUITE}/{directory}/Packages.xz", sha256)
+        index = _download_checked(f"{mirror}/dists/{suite}/{directory}/Packages.xz", sha256)
 
     return "\n" + lzma.decompress(index).decode()
 
 
-def _download_package(mirror: str, index: str, name: str) -> bytes:
+def _find_package(index: str, name: str) -> dict[str, str]:
     start = index.rfind(f"\nPackage: {name}\n")
     if start < 0:
-        raise SourceFailed(f"Debian {SUITE} has no package {name}", final=True)
+        raise SourceFailed(f"Debian has no package {name}", final=True)
 
     paragraph = index[start : index.find("\n\n", start)]
-    fields = dict(re.findall(r"^(\w+): (.*)$", paragraph, re.MULTILINE))
+    return dict(re.findall(r"^([\w-]+): (.*)$", paragraph, re.MULTILINE))
+
+
+def _list_libraries(fields: dict[str, str]) -> list[str]:
+    return [name for field in ("Pre-Depends", "Depends") for name in _LIBRARY.findall(fields.get(field, ""))]
+
+
+def _download_package(mirror: str, fields: dict[str, str]) -> bytes:
     return _download_checked(f"{mirror}/{fields['Filename']}", fields["SHA256"])
 
 

@@ -13,8 +13,15 @@ import re
 import struct
 from collections.abc import Iterator
 
-_RELEASE_KEY = bytes.fromhex("465875397F3828F25179D00FFCCED6C4F144B615B2A40A7C9EF79D161A9A5F4A")
-"""The Debian Stable Release Key (13/trixie), with the fingerprint 41587F7DB8C774BCCF131416762F67A0B2C39DE4."""
+from drkit.node_runtime.ed25519 import is_signed
+
+_RELEASE_KEYS = {
+    # 4D64FEC119C2029067D6E791F8D2585B8783D481
+    "bookworm": bytes.fromhex("77B674B2BC2E86507A24A16471FE075384924BFC5C45FC04416CEB72B7FA004A"),
+    # 41587F7DB8C774BCCF131416762F67A0B2C39DE4
+    "trixie": bytes.fromhex("465875397F3828F25179D00FFCCED6C4F144B615B2A40A7C9EF79D161A9A5F4A"),
+}
+"""The Debian Stable Release Keys, each below its fingerprint."""
 
 _MESSAGE = re.compile(
     rb"-----BEGIN PGP SIGNED MESSAGE-----\n(?:Hash: .*\n)*\n"
@@ -34,8 +41,8 @@ _NEW_FORMAT = 0x40
 _TWO_BYTE_LENGTHS = 192
 
 
-def signed_text(message: bytes) -> str:
-    """Return the text of a message that the release key has signed.
+def signed_text(message: bytes, suite: str) -> str:
+    """Return the text of a message that the key of a release, such as ``trixie``, has signed.
 
     Raises:
         ValueError: the message has no valid signature of that key.
@@ -48,7 +55,7 @@ def signed_text(message: bytes) -> str:
     canonical_text = b"\r\n".join(lines)
 
     packets = _packets(base64.b64decode(parts["signatures"]))
-    if not any(_is_valid(packet, canonical_text) for packet in packets):
+    if not any(_is_valid(packet, canonical_text, _RELEASE_KEYS[suite]) for packet in packets):
         raise ValueError("it has no valid signature of Debian's release key")
 
     return b"\n".join(lines).decode()
@@ -69,11 +76,8 @@ def _packets(data: bytes) -> Iterator[bytes]:
         yield stream.read(size)
 
 
-def _is_valid(packet: bytes, text: bytes) -> bool:
+def _is_valid(packet: bytes, text: bytes, key: bytes) -> bool:
     """Return whether a packet is the release key's signature of a text (sections 5.2.3 and 5.2.4)."""
-    from cryptography.exceptions import InvalidSignature  # noqa: PLC0415 - slow to import
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey  # noqa: PLC0415
-
     if len(packet) < _SIGNATURE_HEADER.size:
         return False
 
@@ -90,11 +94,7 @@ def _is_valid(packet: bytes, text: bytes) -> bool:
     stream.read(2)  # the start of the digest
     signature = _read_padded_number(stream) + _read_padded_number(stream)
 
-    try:
-        Ed25519PublicKey.from_public_bytes(_RELEASE_KEY).verify(signature, digest)
-    except InvalidSignature:
-        return False
-    return True
+    return is_signed(key, digest, signature)
 
 
 def _read_number(stream: io.BytesIO, size: int) -> int:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from drkit.cluster.nodes.runtime import runtime_cache
 from drkit.common import state
+from drkit.downloads.store import user_directory
 from drkit.recovery.check import UNSTORED, check_recovery
 from drkit.recovery.collect import collect_configuration
 from drkit.recovery.publish import keep_published
@@ -66,10 +67,12 @@ def _test_recovery_key(site: Site) -> list[str]:
 
 @contextmanager
 def _empty_cache() -> Iterator[None]:
-    # These are Debian's packages, and no part of a backup. A machine without a mirror has got them by hand.
-    downloads = runtime_cache()
-    downloads.mkdir(exist_ok=True)
+    # These are public packages, and no part of a backup. A machine without a mirror has got them by hand.
+    downloads = (runtime_cache(), user_directory())
+    for original in downloads:
+        original.mkdir(exist_ok=True)
 
     with state.workspace(state.cache_dir()) as directory, state.redirected("XDG_CACHE_HOME", directory):
-        runtime_cache().symlink_to(downloads)
+        for original in downloads:
+            (state.cache_dir() / original.name).symlink_to(original)
         yield

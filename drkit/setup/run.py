@@ -22,6 +22,7 @@ from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.run import read_status
 from drkit.setup import config_file, questions
+from drkit.setup.chart.offer_downloads import offer_downloads
 from drkit.setup.chart.values import enable_chart
 from drkit.setup.complete_config import relocate_vaults
 from drkit.setup.dialog import Dialog
@@ -105,6 +106,7 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         with dialog.working() as progress:
             outcomes = list(ensure_backup(file, progress))
         steps += _show_steps(dialog, outcomes)
+        steps += _show_steps(dialog, offer_downloads(file, dialog))
         steps += _show_steps(dialog, offer_undeletable_copy(file, request.options.environment, dialog))
 
         steps += _show_steps(dialog, offer_rehearsals(file, request.rehearsal_budget, dialog))

@@ -11,7 +11,6 @@ Whatever is not cached and cannot be downloaded raises ``PreflightFailed``.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import hashlib
 import os
@@ -23,6 +22,7 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
+from drkit.downloads.unpack import install_conda_packages
 from drkit.node_runtime.debian_mirror import apt_mirror
 from drkit_lab.image_recipes import DEBIAN_SUITE
 
@@ -206,26 +206,8 @@ def _download_once(
 def _download_conda(name: str, specs: Sequence[str], scratch: Path, prefix: Path) -> Path:
     """Install packages and their dependencies into ``prefix``, and return its ``bin`` directory."""
     try:
-        import rattler  # noqa: PLC0415 - needed only once
-    except ModuleNotFoundError as error:
-        raise PreflightFailed(
-            "the lab needs the Python package py-rattler", "run make setup, or in the checkout: pip install . ./lab"
-        ) from error
-
-    async def install() -> None:
-        records = await rattler.solve(
-            ["conda-forge"],
-            specs,
-            gateway=rattler.Gateway(cache_dir=scratch / "index"),
-            virtual_packages=rattler.VirtualPackage.detect(),
-        )
-        await rattler.install(
-            records, prefix, cache_dir=scratch / "cache", execute_link_scripts=False, show_progress=False
-        )
-
-    try:
-        asyncio.run(install())
-    except Exception as error:  # rattler's errors have no common base class
+        install_conda_packages(specs, prefix, scratch)
+    except PreflightFailed as error:
         raise PreflightFailed(
             f"cannot download {name} from conda-forge: {error}",
             "check that conda-forge is reachable, or use a k3s release: drkit lab up --k3s PATH",

@@ -115,6 +115,7 @@ def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
     expected |= dict.fromkeys(("copy", "verify", "verify-deep"), vaults)
     for component in ("service", "copy", "verify", "verify-deep", "check"):
         expected[component] = expected[component] | {443, 9000, 3128}  # the buckets, and HTTPS_PROXY
+    expected["verify-deep"] |= {80}  # download_programs
 
     release = render()
     ports = {}

@@ -152,6 +152,7 @@ EVERY_OPTION: Values = {
         "storage_class": "fast",
         "scratch": "50Gi",
         "memory": "2Gi",
+        "download_programs": True,
         "env": {"HTTPS_PROXY": "http://proxy:3128", "NUMBER": "1"},
     },
 }

@@ -110,6 +110,8 @@ class Site:
             **inherited,
             "HOME": home,
             "DRKIT_INSTALL_SERVICE": "0",
+            "DRKIT_DOWNLOAD_PROGRAMS": "0",
+            "DRKIT_PROGRAMS_DIR": f"{home}/programs",
             "DRKIT_RETRY_SECONDS": os.environ.get("DRKIT_RETRY_SECONDS", ""),
             "XDG_STATE_HOME": f"{home}/state",
             "XDG_CACHE_HOME": f"{home}/cache",

@@ -10,6 +10,7 @@ from pathlib import Path
 from drkit.common import process, state
 from drkit.config.model import Config
 from drkit.config.secrets import ENVIRONMENT_FILE
+from drkit.downloads.store import ROOT_DIRECTORY
 from drkit.service.schedule.job_process import GRACE_SECONDS
 from drkit.service.schedule.jobs import require_jobs
 
@@ -88,6 +89,7 @@ def render_unit(cluster: str, installation: Installation, *, on_servers: bool, d
     cache_variable = _quote(f"XDG_CACHE_HOME={installation.cache.parent}")
 
     capabilities = _ROOT_CAPABILITIES if installation.user == "root" else ""
+    downloads = ROOT_DIRECTORY.name if installation.user == "root" else ""
     real_time_setting = "LimitRTPRIO=1" if drills else "RestrictRealtime=yes"
 
     return f"""\
@@ -123,6 +125,7 @@ CapabilityBoundingSet={capabilities}
 ProtectSystem=strict
 ProtectHome=read-only
 ReadWritePaths={" ".join(paths)}
+CacheDirectory={downloads}
 PrivateTmp=yes
 PrivateDevices=yes
 ProtectClock=yes

@@ -114,38 +114,14 @@ def _read_script(name: str) -> list[str]:
     return [line for line in lines if line and not line.lstrip().startswith("#")]
 
 
-@dataclass(frozen=True)
-class ServerProgram:
-    """What it takes to run a database server as a scratch server on this machine.
-
-    Attributes:
-        clients: the other programs that its script calls.
-        installation: a hint on how to get them all. drkit fills in ``{series}``, and the user chooses ``DIR``.
-    """
-
-    clients: tuple[str, ...]
-    installation: str
-
-
-_ADD_DIR = ", and add DIR/bin to verify.bin_dirs in drkit.yaml"
-_CONDA = "run micromamba create -p DIR -c conda-forge"
 SERVERS = {
-    "mariadbd": ServerProgram(
-        clients=("mariadb", "mariadb-dump"),
-        installation="install mariadb-server {series}, or unpack its release from mariadb.org into DIR" + _ADD_DIR,
-    ),
-    "mysqld": ServerProgram(
-        clients=("mysql", "mysqldump"),
-        installation=_CONDA + " mysql-server={series} mysql-client={series}" + _ADD_DIR,
-    ),
-    "mongod": ServerProgram(
-        clients=("mongodump", "mongorestore"),
-        installation=_CONDA + " mongodb={series} mongo-tools" + _ADD_DIR,
-    ),
-    "redis-server": ServerProgram(clients=("redis-cli",), installation=_CONDA + " redis-server={series}" + _ADD_DIR),
-    "valkey-server": ServerProgram(clients=("valkey-cli",), installation=_CONDA + " valkey-server={series}" + _ADD_DIR),
+    "mariadbd": ("mariadb", "mariadb-dump"),
+    "mysqld": ("mysql", "mysqldump"),
+    "mongod": ("mongodump", "mongorestore"),
+    "redis-server": ("redis-cli",),
+    "valkey-server": ("valkey-cli",),
 }
-"""The database servers by the name of their program."""
+"""The program of each database server, and the clients that its script calls."""
 
 CUSTOM_COMMANDS = Preset(name="", file_name="dump", is_server=False)
 _MYSQL = Preset(

@@ -4,7 +4,9 @@
 release *series*, such as MySQL 8.4. ``drkit check`` only tests whether the programs can be found.
 
 Programs that are installed on this machine come first, and run in drkit's sandbox. Without them, the source's own image
-runs in Docker. An installation is known by its *prefix*: the directory above its ``bin``, such as ``/usr``.
+runs in Docker. Without that, drkit downloads them.
+
+An installation is known by its *prefix*: the directory above its ``bin``, such as ``/usr``.
 """
 
 from __future__ import annotations
@@ -28,6 +30,9 @@ from drkit.common.sandbox import docker_client
 from drkit.common.sandbox.command import Sandbox, find_sandbox
 from drkit.common.sandbox.scratch_space import ROOM_HINT, can_enter
 from drkit.config.model import Config
+from drkit.downloads.catalog import server_download
+from drkit.downloads.consent import may_download, with_download_hint
+from drkit.downloads.store import downloaded_bin_dirs, ensure_download
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.presets import SERVERS
 
@@ -161,12 +166,36 @@ def program_directories(config: Config) -> list[Path]:
     return list(config.verify.bin_dirs)
 
 
-def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: Reporter | None) -> ScratchPrograms:
-    """Return programs of the source's release series. Without a reporter, no image is pulled.
+def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: Reporter) -> ScratchPrograms:
+    """Return programs of the source's release series. This may pull an image or download packages.
 
     Raises:
         PreflightFailed: there are none. The hint says how to get them.
     """
+    try:
+        return _find_installed_or_image(details, bin_dirs, reporter)
+    except PreflightFailed:
+        sandbox = find_sandbox()
+        bin_dir = ensure_download(server_download(details.server, details.series))
+        if bin_dir is None:
+            raise
+
+    return InstalledPrograms([bin_dir.parent], sandbox)
+
+
+def require_programs(details: CommandDetails, bin_dirs: Sequence[Path]) -> None:
+    """Raise what ``find_programs`` would, as far as that is known without pulling or downloading anything."""
+    try:
+        _find_installed_or_image(details, bin_dirs, reporter=None)
+    except PreflightFailed:
+        find_sandbox()
+        if not may_download(server_download(details.server, details.series)):
+            raise
+
+
+def _find_installed_or_image(
+    details: CommandDetails, bin_dirs: Sequence[Path], reporter: Reporter | None
+) -> ScratchPrograms:
     try:
         return InstalledPrograms(_find_installations(details, bin_dirs), find_sandbox())
     except PreflightFailed as missing:
@@ -189,6 +218,7 @@ def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> li
     directories = [
         *bin_dirs,
         *(Path(entry) for entry in search_path if entry.startswith("/")),
+        *downloaded_bin_dirs(),
     ]
     directories += [directory.parent / "sbin" for directory in directories]
 
@@ -210,7 +240,7 @@ def _find_server_and_clients(details: CommandDetails, directories: Sequence[Path
 
     server_prefix = _prefix_of(server)
     prefixes = [server_prefix]
-    for name in SERVERS[details.server].clients:
+    for name in SERVERS[details.server]:
         clients = _find_all(name, [server_prefix / "bin", *directories])
         if not clients:
             raise PreflightFailed(f"{name} is not installed on this machine", hint)
@@ -220,8 +250,11 @@ def _find_server_and_clients(details: CommandDetails, directories: Sequence[Path
 
 
 def _installation_hint(details: CommandDetails) -> str:
-    installation = SERVERS[details.server].installation.format(series=details.series)
-    return f"{installation}; or start a Docker engine that can pull the source's image"
+    hint = (
+        "install that version, and add its directory to verify.bin_dirs in drkit.yaml;"
+        " or start a Docker engine that can pull the source's image"
+    )
+    return with_download_hint(server_download(details.server, details.series), hint)
 
 
 def _find_all(name: str, directories: Sequence[Path]) -> list[Path]:

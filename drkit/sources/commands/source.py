@@ -20,7 +20,7 @@ from drkit.interfaces.source import SourceStream
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
 from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS
-from drkit.sources.commands.scratch_programs import find_programs, program_directories
+from drkit.sources.commands.scratch_programs import program_directories, require_programs
 from drkit.sources.commands.workload_pod import DumpSummary, find_workload_pod, services_of
 
 _log = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ def check_command(entry: CommandSourceConfig, api: KubeClient, config: Config) -
 
     if entry.preset and not config.verify.skips_restore(entry.source):
         try:
-            find_programs(pod.describe(), program_directories(config), reporter=None)
+            require_programs(pod.describe(), program_directories(config))
         except PreflightFailed as error:
             return warning(f"{place}; verify --deep cannot restore its dump: {error.message}", error.hint)
 

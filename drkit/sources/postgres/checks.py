@@ -24,6 +24,8 @@ from drkit.common.sandbox import command, docker_client
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
+from drkit.downloads.catalog import postgresql_download
+from drkit.downloads.consent import known_answer, may_download, with_download_hint
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.dsn_databases import read_dsn
@@ -52,6 +54,9 @@ def _check_database(config: Config, database: DsnDatabase) -> Finding:
             f"{dsn.display_name}: {process.tail(str(error))}", "check the dsn, the server and its pg_hba.conf"
         ) from None
 
+    if programs.awaits_download("pg_dump", major, config.postgresql.bin_dirs):
+        return passed(f"{dsn.display_name}: PostgreSQL {major}, whose programs the next backup downloads")
+
     program = programs.find_client("pg_dump", major, config.postgresql.bin_dirs)
     summary = f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
 
@@ -72,12 +77,18 @@ def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) ->
         if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
             continue
 
+        download = postgresql_download(major)
+        if may_download(download):
+            summary += f"; verify --deep downloads PostgreSQL {major}"
+            continue
+
         image = config.postgresql.scratch_image_for(major)
         can_use_container = bool(docker_client.engine_version()) and docker_client.has_image(image)
         if not can_use_container:
+            hint = f"install postgresql-{major} (no service is needed), or run: docker pull {image}"
             return warning(
                 f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",
-                f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
+                with_download_hint(download, hint),
             )
 
     return passed(summary)
@@ -93,7 +104,7 @@ def _check_scratch_server(config: Config) -> Finding:
     majors = programs.installed_server_versions(tuple(config.postgresql.bin_dirs))
     engine = docker_client.engine_version()
 
-    if not majors:
+    if not majors and not known_answer():
         if engine:
             return passed(f"no server programs; all versions in containers (Docker {engine})")
         return warning("no server programs, and no container engine", _SCRATCH_HINT)
@@ -105,14 +116,17 @@ def _check_scratch_server(config: Config) -> Finding:
             return passed(f"all versions in containers (Docker {engine}), because {error.message}")
         return warning(f"verify --deep will refuse to run: {error.message}", error.hint)
 
-    installed = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
+    versions = ", ".join(map(str, majors)) or "no version yet"
+    installed = f"server programs of {versions}, sandboxed with {sandbox.mechanism} and seccomp"
     if not sandbox.contains_signals:
         return warning(
             f"{installed}; code in a dump could kill other processes of this user",
             "install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
         )
 
-    if engine:
+    if known_answer():
+        others = "other versions are downloaded"
+    elif engine:
         others = f"other versions in containers (Docker {engine})"
     else:
         others = "no container engine for other versions"

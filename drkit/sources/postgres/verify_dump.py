@@ -28,6 +28,8 @@ from drkit.common.process import PipedProcess
 from drkit.common.sandbox import docker_client
 from drkit.common.sandbox.scratch_space import require_room
 from drkit.common.text_format import first_lines
+from drkit.downloads.catalog import POSTGRESQL_EXTENSIONS, postgresql_download
+from drkit.downloads.consent import with_download_hint
 from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog
 from drkit.sources.postgres.client import programs
@@ -266,9 +268,13 @@ def _restore_and_compare(
 def _require_extensions(server: psycopg.Connection[tuple[Any, ...]], source: SourceEntry) -> None:
     details = DumpDetails.of(source)
     if missing := extensions.list_missing(server, details, details.extensions.needed_for_rows):
+        hint = "install their packages for this version; for a container, name an image in postgresql.scratch_image"
+        if POSTGRESQL_EXTENSIONS.keys() & details.extensions.needed_for_rows:
+            hint = with_download_hint(postgresql_download(programs.client_major(details)), hint)
+
         raise _MissingExtensions(
             f"{source.name}: the scratch PostgreSQL is missing the extensions {', '.join(missing)}",
-            "install their packages for this version; for a container, name an image in postgresql.scratch_image",
+            hint,
         )
 
 

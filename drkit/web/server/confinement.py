@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import site
+import sys
 import sysconfig
 import zoneinfo
 from pathlib import Path
@@ -42,7 +43,8 @@ def confine(directory: ConsoleDirectory, *, has_own_container: bool) -> None:
 
     # sys.path would allow too much. In a checkout it has the repository, where the user may keep drkit.yaml and keys.
     code = [sysconfig.get_path("stdlib"), *site.getsitepackages(), Path(drkit.__file__).parent, bundled_dir("runbooks")]
-    readable = [*_LIBRARIES, *zoneinfo.TZPATH, *map(str, code), str(directory.answers)]
+    own_libraries = f"{sys.base_prefix}/lib"
+    readable = [*_LIBRARIES, own_libraries, *zoneinfo.TZPATH, *map(str, code), str(directory.answers)]
 
     forbid_new_privileges()
 

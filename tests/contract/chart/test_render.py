@@ -14,6 +14,8 @@ from drkit.config.in_pod import RECOVERY_RECORD_KEY
 from drkit.config.job_sections import ScheduleConfig
 from drkit.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
 from drkit.config.model import Config
+from drkit.downloads.consent import CONSENT_VARIABLE
+from drkit.downloads.store import DIRECTORY_VARIABLE
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.setup.config_file import render_config
 from drkit_lab.packages import HELM_VERSION
@@ -155,6 +157,20 @@ def test_settings_reach_the_objects() -> None:
         assert all(name.startswith("keys-") for name in release.secrets(component))
 
     assert render(REQUIRED).pods["service"]["spec"]["containers"][0]["imagePullPolicy"] == "Never"
+
+
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_verification_downloads_only_if_allowed_and_shares_no_program(is_allowed: bool) -> None:
+    values = {**REQUIRED, "kubernetes": {"namespace": "drkit", "download_programs": True}} if is_allowed else REQUIRED
+    release = render(values)
+
+    (container,) = release.pods["verify-deep"]["spec"]["containers"]
+    variables = {variable["name"]: variable["value"] for variable in container["env"]}
+    assert variables[CONSENT_VARIABLE] == str(int(is_allowed))
+    assert variables[DIRECTORY_VARIABLE].startswith("/tmp/")
+
+    _dns, others = release.of_kind("NetworkPolicy")["verify-deep"]["spec"]["egress"]
+    assert ({"port": 443} in others["ports"]) is is_allowed
 
 
 def test_changed_values_replace_the_deployments_pod() -> None:

@@ -40,7 +40,9 @@ EXCEEDED = 20
 INVALID = 22
 INTERRUPTED = 130
 # A busy machine sends probe requests late, which would make the drill invalid. Lateness has its own tests.
-_TOLERANT_DRKIT = "from drkit.drill.judge import validity; validity.LATE_SECONDS = 60; import drkit.__main__"
+_TOLERANT_DRKIT = (
+    "from drkit.drill.judge import validity; validity.LATE_SECONDS = 60; from drkit.cli.main import main; main()"
+)
 _USERS_TEST = f"""
 import sys
 from datetime import timedelta

@@ -13,6 +13,7 @@ from docker import DockerClient
 
 from tests.support.guide_reader import fill_in
 from tests.support.http_sink import sink
+from tests.support.installation import install_commands
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.clean_machine import CLONE, SUDO, clean_machine, host_address
 from tests.support.lab.lab_commands import COLD_START_SECONDS
@@ -37,8 +38,8 @@ def machine(docker_engine: DockerClient) -> Iterator[AdminMachine]:
 
 @pytest.mark.slow
 def test_installation_and_quick_start(machine: AdminMachine) -> None:
-    install = next(block for block in document("README.md").blocks if "pipx install" in block.text)
-    machine.type(f"cd {CLONE}\n{install.text}", [SUDO])
+    machine.type("sudo apt install python3 ca-certificates openssh-client postgresql", [SUDO])
+    machine.type(f"cd {CLONE}\n{install_commands()}")
     machine.type(CREATE_SHOP, [SUDO])
 
     init, status, restore = fill_in(document("docs/quick-start.md"), {"USER:PASSWORD@HOST": LOGIN}).blocks

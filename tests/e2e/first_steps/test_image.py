@@ -15,9 +15,9 @@ import pytest
 from drkit.common.progress import PlainReporter
 from drkit_lab.docker_engine import connect
 from drkit_lab.image_build import ensure_base
-from drkit_lab.image_recipes import oci_architecture
 from drkit_lab.ports import free_port
 from tests.support import ROOT
+from tests.support.installation import build_image
 from tests.support.site import Site, finish
 from tests.support.waiting import until
 
@@ -44,11 +44,6 @@ select id, 'Grüße, 世界 ' || id, jsonb_build_object('ü', id), 1 / id::float
 from generate_series(%s::int, %s::int) as id
 """
 _ROWS = "select notes::text from notes order by id"
-
-
-def build_image(machine: str) -> str:
-    output = subprocess.check_output([ROOT / "tools/image", oci_architecture(machine)], text=True)
-    return output.splitlines()[-1]
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])

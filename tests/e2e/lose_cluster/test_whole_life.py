@@ -12,6 +12,8 @@ from datetime import UTC, datetime
 import pytest
 from docker import DockerClient
 
+from drkit_lab.topology import SPARE_OCTETS, ContainerRole
+from tests.support.installation import build_image, emergency_container
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.outside_calls import outside_calls
@@ -50,6 +52,23 @@ def test_adopted_cluster_is_lost_again(world: World) -> None:
     world.assert_nothing_is_lost()
     machine.type("drkit keys check", [world.password_manager.paste])
     assert "k3s: SAFE" in machine.type("drkit status")
+
+
+@pytest.mark.hours
+def test_cluster_is_restored_with_docker_alone(world: World) -> None:
+    image = build_image()
+    run_init(world).lose()
+    world.lose_servers()
+
+    lab = world.topology
+    options = [f"--network={lab.network}", f"--ip={lab.subnet[SPARE_OCTETS[-1]]}"]
+    options += [f"--dns={lab.first(ContainerRole.DNS).address}", f"--dns-search={lab.zone}"]
+    options += [f"--env={name}={world.api.endpoint}" for name in ("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT")]
+
+    with emergency_container(image, *options) as run:
+        assert "no backup is scheduled" in run("", [world.password_manager.paste])
+        world.assert_nothing_is_lost()
+        run("backup", [])
 
 
 def set_up_until_safe(world: World) -> AdminMachine:

@@ -6,7 +6,9 @@ import os
 import re
 import socket
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 from docker import DockerClient
@@ -15,6 +17,9 @@ from drkit.common.errors import CannotRestoreHere, PreflightFailed, Verification
 from drkit.common.findings import Finding
 from drkit.common.sandbox.docker_client import LABEL
 from drkit.common.sandbox.supervisor import BUBBLEWRAP, LANDLOCK
+from drkit.downloads.catalog import server_download
+from drkit.downloads.consent import CONSENT_VARIABLE
+from drkit.downloads.store import DIRECTORY_VARIABLE, downloaded_bin_dirs, ensure_download
 from drkit.interfaces.trial_restore import try_restore
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.command_pod import CommandPod, command_pod
@@ -62,6 +67,66 @@ def test_dump_loads_under_landlock(pod: CommandPod, monkeypatch: pytest.MonkeyPa
     assert pod.verify(entry) == ContentReport()
 
 
+@pytest.fixture
+def downloads(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Allow downloads, and yield their empty directory. As in a pod, there is neither Docker nor bubblewrap."""
+    use_sandbox(monkeypatch, LANDLOCK)
+    monkeypatch.setenv("DOCKER_HOST", "unix:///nowhere")
+    monkeypatch.setenv(CONSENT_VARIABLE, "1")
+
+    with TemporaryDirectory(dir=lab_directory) as directory:
+        Path(directory).chmod(0o755)
+        monkeypatch.setenv(DIRECTORY_VARIABLE, directory)
+        yield Path(directory)
+
+
+def test_missing_server_is_downloaded_once(pod: CommandPod, downloads: Path) -> None:
+    entry = back_up_one_record(pod, "redis")
+    interrupted = downloads / "redis-7.4/bin/left-over"
+    interrupted.mkdir(parents=True)
+
+    with ThreadPoolExecutor() as pool:
+        reports = [pool.submit(verify_source, pod.vault, entry) for _ in range(2)]
+
+    assert [report.result() for report in reports] == [ContentReport()] * 2
+    assert downloaded_bin_dirs() == [interrupted.parent]
+    assert not interrupted.exists()
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize(
+    ("preset", "series"), [("mariadb", "10.11"), ("mariadb", "11.8"), ("mysql", "8.4"), ("mongodb", "8.0")]
+)
+def test_dump_loads_into_a_downloaded_server(pod: CommandPod, downloads: Path, preset: str, series: str) -> None:
+    entry = back_up_one_record(pod, preset)
+
+    assert verify_source(pod.vault, entry.replace(details={**entry.details, "series": series})) == ContentReport()
+    assert downloaded_bin_dirs() == [downloads / f"{preset}-{series}/bin"]
+
+
+@pytest.mark.hours
+def test_version_that_does_not_exist_leaves_nothing(downloads: Path) -> None:
+    with pytest.raises(PreflightFailed, match=r"cannot download Redis 99\.9 from conda-forge: .*"):
+        ensure_download(server_download("redis-server", "99.9"))
+
+    assert [path.name for path in downloads.iterdir()] == ["locks"]
+
+
+@pytest.mark.hours
+def test_postgresql_is_downloaded_with_its_extension(site: Site, small_database: str, downloads: Path) -> None:
+    site.write({"shop": small_database})
+    with site.connect(small_database) as connection:
+        connection.execute("create extension vector; create table embeddings as select '[1,2]'::vector")
+    site.run("backup")
+
+    site.environment |= {"PATH": os.defpath, "DOCKER_HOST": "unix:///nowhere", DIRECTORY_VARIABLE: str(downloads)}
+    refused = site.run("verify", "--deep", expect=16)
+    assert f"set {CONSENT_VARIABLE}=1" in refused.out + refused.err
+
+    site.environment[CONSENT_VARIABLE] = "1"
+    assert "downloading PostgreSQL 17 with pgvector" in site.run("verify", "--deep").err
+
+
 @pytest.mark.parametrize("mechanism", [BUBBLEWRAP, LANDLOCK])
 def test_dump_reaches_no_file_and_no_network(
     pod: CommandPod, lab_directory: Path, monkeypatch: pytest.MonkeyPatch, mechanism: str
@@ -98,7 +163,7 @@ def test_only_a_damaged_snapshot_is_blamed(pod: CommandPod, monkeypatch: pytest.
         pod.verify(entry.replace(size=2**60))
     with pytest.raises(PreflightFailed, match=r"redis-server 4\.9 is not installed") as missing:
         pod.verify(entry.replace(details={**entry.details, "series": "4.9"}))
-    assert "redis-server=4.9, and add DIR/bin to verify.bin_dirs" in missing.value.hint
+    assert f"set {CONSENT_VARIABLE}=1" in missing.value.hint
 
 
 def test_dump_that_hangs_is_stopped(pod: CommandPod, lab_directory: Path) -> None:

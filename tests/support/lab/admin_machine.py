@@ -22,36 +22,46 @@ from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import ContextFile, ImageRecipe, read_recipe
 from drkit_lab.topology import ContainerRole, LabTopology, extra_container
 from tests.support import ROOT
-from tests.support.runbooks import document
+from tests.support.installation import install_commands
 from tests.support.terminal import Answers, converse
 
 USER = "owner"
-_PACKAGED = ("drkit", "chaos", "cronjobs", "runbooks", "pyproject.toml", "README.md", "LICENSE")
+_PACKAGED = (
+    "install",
+    "tools/__init__.py",
+    "tools/bundle.py",
+    "requirements.lock",
+    "drkit",
+    "chaos",
+    "cronjobs",
+    "runbooks",
+    "pyproject.toml",
+    "README.md",
+    "LICENSE",
+)
+# The machine has PostgreSQL, so that no story has to download it.
 _DOCKERFILE = """\
 ARG BASE
 FROM ${{BASE}}
 RUN echo 'APT::Get::Assume-Yes true; APT::Install-Recommends false;' >/etc/apt/apt.conf.d/unattended \\
-    && apt-get update && apt-get install sudo dbus \\
+    && apt-get update && apt-get install sudo dbus postgresql \\
     && useradd --create-home --shell /bin/bash {user} \\
     && echo '{user} ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/{user}
-USER {user}
-RUN {packages}
 COPY . /clone
-RUN cd /clone && SHELL=/bin/bash PIP_CERT=/clone/certificates.pem PIP_NO_CACHE_DIR=1 sh -e install.sh
+RUN chmod +x /clone/install
+USER {user}
+RUN cd /clone && PIP_CERT=/clone/certificates.pem PIP_NO_CACHE_DIR=1 sh -e install.sh
 USER root
 """
 
 
 def build_admin_image(engine: DockerClient) -> str:
     """Install this checkout as the README says, and return the image's tag."""
-    block = next(block for block in document("README.md").blocks if "pipx install" in block.text)
-    packages, install = block.text.split("\n", 1)
-
     listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard", *_PACKAGED]
     paths = subprocess.check_output(listing, cwd=ROOT, text=True).splitlines()
     files = (
-        ContextFile("Dockerfile", _DOCKERFILE.format(user=USER, packages=packages).encode()),
-        ContextFile("install.sh", install.encode()),
+        ContextFile("Dockerfile", _DOCKERFILE.format(user=USER).encode()),
+        ContextFile("install.sh", install_commands().encode()),
         # This machine may reach PyPI through a proxy.
         ContextFile("certificates.pem", Path(ssl.get_default_verify_paths().cafile).read_bytes()),
         *(ContextFile(path, (ROOT / path).read_bytes()) for path in paths if (ROOT / path).exists()),

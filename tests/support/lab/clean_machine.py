@@ -60,7 +60,7 @@ def clean_machine(engine: DockerClient) -> Iterator[AdminMachine]:
     machine = AdminMachine(container)
     try:
         until(lambda: container.exec_run("systemctl is-active multi-user.target").exit_code == 0, 300, 1)
-        machine.write("clone.tar", _archive_checkout())
+        machine.write("clone.tar", archive_checkout())
         machine.type(f"mkdir {CLONE}; tar -xf clone.tar -C {CLONE}; sudo apt update", [SUDO])
         yield machine
     finally:
@@ -83,7 +83,7 @@ def _build_image(engine: DockerClient) -> str:
     return ensure_image(engine, ImageRecipe("clean-machine", BASE_IMAGE, files), PlainReporter())
 
 
-def _archive_checkout() -> bytes:
+def archive_checkout() -> bytes:
     paths = subprocess.check_output(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"], cwd=ROOT)
     tar = ["tar", "--create", "--null", "--files-from=-", "--ignore-failed-read"]
     return subprocess.check_output(tar, input=paths, cwd=ROOT)

@@ -1,7 +1,7 @@
 """Find PostgreSQL's programs by version, and help start a PostgreSQL server on this machine.
 
 Programs are searched in the ``extra`` directories (``postgresql.bin_dirs`` in ``drkit.yaml``), then where packages
-usually install them, and then on ``PATH``. For each major version, the first match is used.
+usually install them, on ``PATH``, and among drkit's downloads. For each major version, the first match is used.
 """
 
 from __future__ import annotations
@@ -11,19 +11,21 @@ import os
 import pwd
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.waiting import poll
+from drkit.downloads.catalog import POSTGRESQL_EXTENSIONS, postgresql_download
+from drkit.downloads.consent import may_download, with_download_hint
+from drkit.downloads.store import downloaded_bin_dirs, ensure_download
 from drkit.sources.postgres.details import DumpDetails
 
 _BIN_DIR_PATTERNS = (
     "/usr/lib/postgresql/*/bin",
     "/usr/pgsql-*/bin",
-    "/opt/homebrew/opt/postgresql@*/bin",
     "/usr/local/pgsql/bin",
 )
 _DEBIAN_PROGRAM = re.compile(r"/usr/lib/postgresql/(?P<major>\d+)/bin/[^/]+")
@@ -69,21 +71,33 @@ def client_major(details: DumpDetails) -> int:
 def find_client(program: str, server_major: int, extra: Iterable[Path] = ()) -> str:
     """Return the path of ``program`` in the lowest major version that is at least the server's.
 
-    pg_dump refuses servers newer than itself (pg_dump, "Notes").
+    pg_dump refuses servers newer than itself (pg_dump, "Notes"). If the program is missing, drkit downloads it
+    with the user's consent.
 
     Raises:
-        PreflightFailed: no compatible version is installed.
+        PreflightFailed: no compatible version is installed, or its download has failed.
     """
     installed = _find_installed(program, tuple(extra))
     compatible = [major for major in installed if major >= server_major]
     if compatible:
         return installed[min(compatible)]
 
+    download = postgresql_download(server_major)
+    if bin_dir := ensure_download(download):
+        return str(bin_dir / program)
+
+    hint = f"install it (Debian: postgresql-client-{server_major}) or add its directory to postgresql.bin_dirs"
     available = ", ".join(map(str, installed)) or "none"
     raise PreflightFailed(
         f"{program} of PostgreSQL {server_major} or newer is missing (found: {available})",
-        f"install it (Debian: postgresql-client-{server_major}) or add its directory to postgresql.bin_dirs",
+        with_download_hint(download, hint),
     )
+
+
+def awaits_download(program: str, server_major: int, extra: Iterable[Path] = ()) -> bool:
+    """Return whether ``find_client`` would start a download. A check must not wait for that."""
+    is_installed = any(major >= server_major for major in _find_installed(program, tuple(extra)))
+    return not is_installed and may_download(postgresql_download(server_major))
 
 
 def missing_clients(major: int, extra: Iterable[Path] = ()) -> list[str]:
@@ -101,6 +115,30 @@ def find_server_bin_dir(major: int, extra: Iterable[Path] = ()) -> Path | None:
     return directory if (directory / "postgres").exists() else None
 
 
+def ensure_server_bin_dir(major: int, extra: Iterable[Path], extensions: Collection[str]) -> Path | None:
+    """Do what ``find_server_bin_dir`` does, but download the version if it, or one of the extensions, is missing.
+
+    Raises:
+        PreflightFailed: the download has failed.
+    """
+    installed = find_server_bin_dir(major, extra)
+    available = POSTGRESQL_EXTENSIONS.keys() & extensions
+    if installed is not None and all(_has_extension(installed, major, name) for name in available):
+        return installed
+
+    return ensure_download(postgresql_download(major, extensions)) or installed
+
+
+def _has_extension(bin_dir: Path, major: int, name: str) -> bool:
+    if _DEBIAN_PROGRAM.fullmatch(str(bin_dir / "postgres")):
+        share = Path(f"/usr/share/postgresql/{major}")
+    else:
+        share = bin_dir.resolve().with_name("share")
+
+    control = f"extension/{name}.control"
+    return (share / control).exists() or any(share.glob(f"p*sql*/{control}"))  # postgresql or pgsql
+
+
 def installed_server_versions(extra: Iterable[Path] = ()) -> list[int]:
     """Return the major versions whose server programs are installed, oldest first."""
     bin_dirs = tuple(extra)
@@ -113,6 +151,7 @@ def _find_installed(program: str, extra: tuple[Path, ...]) -> dict[int, str]:
     for pattern in _BIN_DIR_PATTERNS:
         candidates += sorted(Path("/").glob(f"{pattern.lstrip('/')}/{program}"))
     candidates += [Path(part) / program for part in os.environ.get("PATH", "").split(os.pathsep) if part]
+    candidates += [directory / program for directory in downloaded_bin_dirs("postgresql-*")]
 
     by_version: dict[int, str] = {}
     for path in candidates:

@@ -34,6 +34,8 @@ from drkit.common.sandbox.docker_client import (
     stop_container,
 )
 from drkit.common.sandbox.scratch_space import LOG, find_scratch_directory, scratch_workspace
+from drkit.downloads.catalog import postgresql_download
+from drkit.downloads.consent import with_download_hint
 from drkit.sources.postgres.client.programs import wait_until_ready
 from drkit.sources.postgres.scratch.server import (
     EMPTY,
@@ -213,7 +215,8 @@ def _require_server(scratch: ScratchServer, image: str, running: subprocess.Pope
 
 
 def _unavailable_error(major: int, reason: str, remedy: str) -> PreflightFailed:
+    hint = f"install them (Debian: postgresql-{major}), add their directory to postgresql.bin_dirs, or {remedy}"
     return PreflightFailed(
         f"a scratch PostgreSQL {major} is needed: its server programs are missing or have no sandbox, and {reason}",
-        f"install them (Debian: postgresql-{major}), add their directory to postgresql.bin_dirs, or {remedy}",
+        with_download_hint(postgresql_download(major), hint),
     )

@@ -69,19 +69,24 @@ def start_for_extensions(
 
     with ExitStack() as stack:
         try:
-            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, seed))
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, seed, extensions))
         except DrkitError:
             if seed is EMPTY:
                 raise
 
             _log.info("starting the scratch PostgreSQL %s without TimescaleDB: it did not start with it", major)
-            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter))
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, EMPTY, extensions))
 
         yield scratch
 
 
 def start_scratch_server(
-    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
+    major: int,
+    config: PostgresqlConfig,
+    parent: Path | None,
+    reporter: Reporter,
+    seed: ScratchSeed | EmptySeed = EMPTY,
+    extensions: Collection[str] = (),
 ) -> AbstractContextManager[ScratchServer]:
     """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
 
@@ -89,12 +94,13 @@ def start_scratch_server(
         major: the exact major version, since a restore into another version would not verify this one.
         parent: the staging directory, if configured.
         seed: a base backup to recover, or the settings of an empty server.
+        extensions: those that a download should include.
 
     Raises:
         PreflightFailed: neither sandboxed programs nor a container are available for this version.
     """
     bin_dirs = tuple(config.bin_dirs)
-    bin_dir = programs.find_server_bin_dir(major, bin_dirs)
+    bin_dir = _choose_programs(major, config, reporter, extensions)
 
     if bin_dir is None:
         _log.info("using a container for the scratch PostgreSQL %s: its server programs are not installed", major)
@@ -111,6 +117,26 @@ def start_scratch_server(
 
     image = config.scratch_image_for(major)
     return container.start_container_server(major, image, parent, reporter, seed)
+
+
+def _choose_programs(
+    major: int, config: PostgresqlConfig, reporter: Reporter, extensions: Collection[str]
+) -> Path | None:
+    installed = programs.find_server_bin_dir(major, config.bin_dirs)
+
+    # The user's own image may have extensions that no download has.
+    has_own_image = config.scratch_image != PostgresqlConfig().scratch_image
+    if has_own_image and docker_client.engine_version():
+        return installed
+
+    try:
+        return programs.ensure_server_bin_dir(major, config.bin_dirs, extensions)
+    except PreflightFailed as error:
+        if installed is None and not docker_client.engine_version():
+            raise
+
+        reporter.warn(error.message)
+        return installed
 
 
 @contextmanager

@@ -66,7 +66,8 @@ def probe_archiving(config: Config, entry: Database) -> ArchivingOffer:
 def require_programs(config: Config, server: ServerProfile) -> None:
     """Raise ``PreflightFailed`` unless this machine can receive a server's WAL, and recover from it."""
     for program in ("pg_receivewal", "pg_basebackup"):
-        programs.find_client(program, server.major, config.postgresql.bin_dirs)
+        if not programs.awaits_download(program, server.major, config.postgresql.bin_dirs):
+            programs.find_client(program, server.major, config.postgresql.bin_dirs)
     require_recoverable(config, server)
 
 

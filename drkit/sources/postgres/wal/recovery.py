@@ -29,6 +29,8 @@ from drkit.common.clock import format_timestamp_exact
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.common.sandbox import command, docker_client
 from drkit.config.model import Config
+from drkit.downloads.catalog import postgresql_download
+from drkit.downloads.consent import may_download, with_download_hint
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.locales import SUBSTITUTED
@@ -135,10 +137,11 @@ def require_recoverable(config: Config, server: ServerProfile) -> None:
 
 
 def _require_programs_and_sandbox(config: Config, major: int) -> None:
-    if not programs.find_server_bin_dir(major, config.postgresql.bin_dirs):
+    download = postgresql_download(major)
+    if not (programs.find_server_bin_dir(major, config.postgresql.bin_dirs) or may_download(download)):
         raise PreflightFailed(
             f"a recovery needs the server programs of PostgreSQL {major}, or Docker",
-            f"install either (Debian: postgresql-{major})",
+            with_download_hint(download, f"install either (Debian: postgresql-{major})"),
         )
 
     command.find_sandbox()

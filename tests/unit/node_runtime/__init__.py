@@ -1,0 +1,1 @@
+"""Unit tests for the node_runtime package."""
