@@ -93,17 +93,21 @@ AGENT = (
 """For each task of the volume agent, and for ``find_archives.py`` and ``key_slots.py``."""
 
 AGENT_BACKUP = (
-    Names("borg.archive:Archive", uses=("add_item", "id", "stats")),
-    Names("borg.archive:FilesystemObjectProcessors", uses=("add_item", "stats"), patches=("chunker", "cwd")),
+    Names("borg.archive:Archive", uses=("add_item", "id", "items_buffer", "stats")),
+    Names("borg.archive:ChunkBuffer", uses=("buffer", "flush", "is_full", "packer")),
+    Names("borg.archive:FilesystemObjectProcessors", uses=("cache", "stats"), patches=("add_item", "chunker", "cwd")),
     Names("borg.archive:FilesystemObjectProcessors", patches=("process_file",)),
-    Names("borg.archive:Statistics", uses=("osize", "usize")),
+    Names("borg.archive:Statistics", uses=("osize", "usize"), patches=("nfiles",)),
     Names("borg.archiver", patches=("FilesystemObjectProcessors", "RemoteRepository")),
     Names("borg.archiver:Archiver", uses=("parse_args", "run"), patches=("print_file_status",)),
-    Names("borg.cache:LocalCache", patches=("cache_mode",)),
+    Names("borg.cache:LocalCache", uses=("chunk_incref", "chunks", "path"), patches=("cache_mode",)),
     Names("borg.chunker", uses=("get_chunker",)),
     Names("borg.chunker:Chunker", uses=("chunkify",)),
     Names("borg.chunker:ChunkerFixed", uses=("chunkify",)),
     Names("borg.helpers", uses=("Error", "sig_int")),
+    Names("borg.helpers.msgpack", uses=("UnpackException", "Unpacker", "packb")),
+    Names("borg.helpers.msgpack:Packer", uses=("pack",)),
+    Names("borg.item:Item", uses=("as_dict", "chunks", "size")),
 )
 """For the agent's ``borg create``, in addition to both other groups."""
 

@@ -31,7 +31,7 @@ from tests.support import ROOT
 PACKAGE = sorted((ROOT / "drkit/borg_internals").glob("*.py"))
 AGENT_PACKAGE = sorted((ROOT / "drkit/sources/volumes/agent").glob("*.py"))
 REQUIRED = (*GUARD, *AGENT, *AGENT_BACKUP)
-OF_PYTHON = {"__name__", "__self__"}
+OF_PYTHON = {"__name__", "__self__", "write"}
 
 
 def members(*groups: Names) -> set[str]:
@@ -97,7 +97,7 @@ def used_names() -> dict[Path, set[str]]:
 
 
 def test_each_used_name_is_in_the_group_that_its_program_checks(used_names: dict[Path, set[str]]) -> None:
-    groups = {"guard": GUARD, "lock_lease": GUARD, "creating": AGENT_BACKUP}
+    groups = {"guard": GUARD, "lock_lease": GUARD, "creating": AGENT_BACKUP, "item_cache": AGENT_BACKUP}
     for file in PACKAGE:
         assert used_names.get(file, set()) - listed(*groups.get(file.stem, AGENT), *OPTIONAL) == set(), file.name
 

@@ -183,7 +183,13 @@ def _create_archive(
             _, _, reason = str(sys.stderr).rpartition(f"{path}: ")
             errors[path] = reason.strip()[:_MAX_REASON_CHARACTERS]
 
-    borg = BorgCreate(on_file=note_file, on_stop=begin_stopping, special_paths=sqlite.paths, store_special=sqlite.store)
+    borg = BorgCreate(
+        on_file=note_file,
+        on_stop=begin_stopping,
+        special_paths=sqlite.paths,
+        store_special=sqlite.store,
+        settled_before=time.time_ns() - TIMESTAMP_NANOSECONDS,
+    )
     repository.controller.done_bytes = borg.processed_bytes
     repository.provide_passphrase()
     borg.run(["--lock-wait", str(repository.lock_wait), *options, f"{repository.url}::{name}", "."])
