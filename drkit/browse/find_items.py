@@ -12,17 +12,18 @@ import logging
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Final, NamedTuple
 
-from drkit.browse.read_backup import read_backup
+from drkit.browse.listing_cache import ListingCache, listing_name
 from drkit.browse.renamed_sources import current_names
+from drkit.common import process
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.text_format import format_size
 from drkit.common.values import Timestamp, Value
 from drkit.interfaces.browsable_source import ItemState
-from drkit.sources.kinds import expected_sources, list_items, reads_to_list
+from drkit.sources.kinds import expected_sources, reads_to_list
 from drkit.sources.selectors import known_sources, resolve_selector
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import ExpectedSources, SelectedSource, is_removed
@@ -30,6 +31,8 @@ from drkit.vault.site import Site
 
 _MAX_UNASKED_BYTES: Final = 2 * 10**9
 """The backups of a source are read beyond this size only if the pattern points into it, as ``SOURCE:ITEM`` does."""
+_PARALLEL_SOURCES: Final = 3
+"""Reading a backup mostly waits for Borg to start, but each one has all its items in memory."""
 
 _log = logging.getLogger(__name__)
 
@@ -77,22 +80,33 @@ def find_items(site: Site, pattern: str, reporter: Reporter) -> FoundItems:
     catalog.find("latest")  # raises if there is none
     points = catalog.points
 
-    search = _Search(site, _with_full_name(pattern, known_sources(points)), reporter)
-    backups_by_source = _backups_by_source(points)
+    full_pattern = _with_full_name(pattern, known_sources(points))
+    backups_by_source = _backups_by_source(points).values()
+    cache = ListingCache(site, chain.from_iterable(backups_by_source), reporter)
     expected = expected_sources(site.config)
+    positions = {point.id: position for position, point in enumerate(points)}
+
+    def search_source(backups: Sequence[SelectedSource]) -> FoundItems:
+        search = _Search(cache, full_pattern)
+        listings = [*search.list_backups(backups), *_list_absences(backups, points, expected)]
+        listings.sort(key=lambda listing: positions[listing.point.id])
+
+        names = {name for listing in listings for name in listing.items}
+        found = tuple(_trace_item(name, listings) for name in names)
+        return FoundItems(items=found, not_searched=tuple(search.problems))
 
     items: list[FoundItem] = []
-    with reporter.task(f"searching {len(points)} recovery points"):
-        for backups in backups_by_source.values():
-            listings = [*search.list_backups(backups), *_list_absences(backups, points, expected)]
-            listings.sort(key=lambda listing: points.index(listing.point))
-
-            names = {name for listing in listings for name in listing.items}
-            items += [_trace_item(name, listings) for name in names]
+    not_searched = [problem.message for problem in catalog.problems]
+    with (
+        reporter.task(f"searching {len(points)} recovery points"),
+        process.thread_pool(_PARALLEL_SOURCES, "find") as pool,
+    ):
+        for result in pool.map(search_source, backups_by_source):
+            items += result.items
+            not_searched += result.not_searched
 
     items.sort(key=lambda item: item.name)
-    not_listed = [problem.message for problem in catalog.problems]
-    return FoundItems(items=tuple(items), not_searched=(*not_listed, *search.problems))
+    return FoundItems(items=tuple(items), not_searched=tuple(not_searched))
 
 
 def _with_full_name(pattern: str, sources: set[str]) -> str:
@@ -161,34 +175,33 @@ def _compile(pattern: str) -> Callable[[str], object]:
 
 
 class _Search:
-    """Reads backups for one pattern. ``problems`` gets a message for each part that is not searched."""
+    """Searches the backups of one source. ``problems`` gets a message for each part that is not searched."""
 
-    def __init__(self, site: Site, pattern: str, reporter: Reporter) -> None:
+    def __init__(self, cache: ListingCache, pattern: str) -> None:
         self.problems: list[str] = []
 
-        self._site = site
+        self._cache = cache
         self._pattern = pattern
-        self._reporter = reporter
         self._matches = _compile(pattern)
-
-        self._last_archive: tuple[str, str] | None = None
-        """The source and the checksum of the backup that ``_last_items`` came from."""
-        self._last_items: Mapping[str, ItemState] = {}
 
     def list_backups(self, backups: Sequence[SelectedSource]) -> Iterator[_Listing]:
         """Yield the matching items in each readable backup of one source."""
         name = backups[0].source.name
         should_read = self._should_read(backups)
 
+        # The backups of an unchanged source have the same items.
+        matching: dict[str, Mapping[str, ItemState]] = {}
         for backup in backups:
+            listing = listing_name(backup)
             try:
-                items = self._read(backup) if should_read else {}
+                if listing not in matching:
+                    items = self._cache.items(backup) if should_read else {}
+                    matching[listing] = self._select(name, items, backup.source.sha256)
             except DrkitError as error:
                 self.problems.append(f"{name} in {backup.point.id}: {error.message}")
                 continue
 
-            matching = self._select(name, items, backup.source.sha256)
-            yield _Listing(backup.point, matching, is_complete=backup.source.ok)
+            yield _Listing(backup.point, matching[listing], is_complete=backup.source.ok)
 
     def _select(self, source: str, items: Mapping[str, ItemState], sha256: str) -> dict[str, ItemState]:
         if not self._matches(source):
@@ -231,13 +244,3 @@ class _Search:
 
         matches_prefix = _compile(prefix)
         return bool(matches_prefix(source))
-
-    def _read(self, backup: SelectedSource) -> Mapping[str, ItemState]:
-        """Return all items of a backup. An archive that equals the previous one is not read again."""
-        archive = (backup.source.name, backup.source.sha256)
-        if reads_to_list(backup.source) and archive == self._last_archive:
-            return self._last_items
-
-        self._last_items = read_backup(self._site, backup, list_items, self._reporter)
-        self._last_archive = archive
-        return self._last_items

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 from drkit.browse.diff_points import diff_points
 from drkit.browse.find_items import find_items
 from drkit.cli.main import app
+from drkit.common import state
 from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.web.console_request import ConsoleCall
@@ -79,6 +81,28 @@ def test_console_lists_the_items_of_every_kind_under_the_names_that_find_prints(
     names = {name for source in sources for name in walk(ListItems(point=point, source=source))}
     assert {INVOICE, "manifests/shop/Service/sql", "command/shop/db:db0", "database/shop:public.orders"} <= names
     assert names == {name for source in sources for name in history(world, f"{source}?") if name not in sources}
+
+
+def test_second_search_trusts_only_its_own_cache_of_existing_points(world: EveryKind) -> None:
+    volume = world.sources("volumes/docfast/uploads")
+    old = world.back_up(volume).descriptor
+    (world.volume / "invoice").write_text("corrected")
+    new = world.back_up(volume).descriptor
+    expected = {INVOICE: [new.id, old.id]}
+    assert history(world, "invoice") == expected
+
+    cache = state.cache_dir() / "listings/shop"
+    first, second = cache.iterdir()
+    shutil.copy(first, second)
+    assert history(world, "invoice") == expected, "an entry under another name is read again"
+
+    vault = world.vaults["cluster"]
+    shutil.rmtree(vault.linked(vault.linked_name("shop", volume[0].name)).repository.url)
+    assert history(world, "invoice") == expected, "no archive is read"
+
+    vault.delete([archive.name for archive in vault.archives() if old.id in archive.name])
+    assert history(world, "invoice") == {INVOICE: [new.id]}
+    assert len(list(cache.iterdir())) == 1
 
 
 def test_large_volume_is_read_only_on_request(world: EveryKind, monkeypatch: pytest.MonkeyPatch) -> None:
