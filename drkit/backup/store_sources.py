@@ -201,7 +201,7 @@ class VaultWriter:
         if isinstance(opened, LargeSource):
             self._entries[source.name] = self._store_large(position, opened, task)
         else:
-            task.update(len(opened.content))
+            task.update(source.transfer.size if isinstance(source, TransferredSource) else len(opened.content))
             self._unstored.append(opened)
 
     # Archives

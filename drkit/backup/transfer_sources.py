@@ -134,6 +134,7 @@ class Transfers:
         try:
             with self._reporter.task(_label(source, vault)) as task:
                 transfer = self._transfer_with_retries(source, vault, repository, task)
+                task.update(transfer.size)
         except DrkitError as error:
             return _failed(source, error)
 

@@ -202,6 +202,7 @@ def read_archive(vault: Vault, source: SourceEntry, task: Task) -> None:
         function="read:read_archive", arguments=archive_arguments(source), progress=task, total=source.size
     )
     _run(vault, source, read, Value)
+    task.update(source.size)  # the agent has read equal content only once
 
 
 def read_share(vault: Vault, sources: Sequence[SourceEntry], share: RepositoryShare, task: Task) -> ShareResult:

@@ -58,6 +58,18 @@ def test_more_small_files_than_one_batch_of_requests_are_restored(relayed: Volum
     assert contents(site.root) == before
 
 
+def test_each_command_reports_the_same_size(site: VolumeSite, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("photo", "its copy"):
+        (site.root / name).write_bytes(b"x" * 2_500_000)
+
+    site.back_up()
+    site.verify()
+    site.extract()
+
+    sizes = re.findall(rf"(?:{SOURCE}|verifying|extracting): done in \S+ s, (.*)", capsys.readouterr().err)
+    assert sizes == ["5.0 MB"] * 4
+
+
 def test_extracting_a_missing_path_names_the_point_that_has_it(site: VolumeSite) -> None:
     (site.root / "file").write_text("content")
     site.back_up()

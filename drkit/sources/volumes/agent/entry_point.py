@@ -26,6 +26,7 @@ from drkit.sources.volumes.agent.protocol import (
     Failure,
     Fields,
     Outcome,
+    Progress,
     RepositoryAccess,
     Request,
     Result,
@@ -56,6 +57,8 @@ def main() -> None:
         outcome = _describe_error(error)
 
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    if done_bytes := controller.done_bytes():  # drkit prints the last report as the size of the work
+        controller.send(Progress(done_bytes))
     controller.send(outcome)
     os._exit(0)  # the threads still read stdin
 
