@@ -227,7 +227,7 @@ def _fork_borg(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def _cache_derived_keys(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("hashlib.pbkdf2_hmac", DerivedKeys(tmp_path_factory.mktemp("derived-keys")))
+        patch.setattr("drkit.vault.borg.derive_key", DerivedKeys(tmp_path_factory.mktemp("derived-keys")))
         yield
 
 

@@ -46,7 +46,7 @@ from drkit.sources.kinds import kind_of
 from drkit.vault.base import StoredFiles, Vault
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
-from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
+from drkit.vault.points.descriptor import DESCRIPTOR_FILE, FAILED, OK, PARTIAL, SourceEntry
 from drkit.vault.points.missing_archives import recorded_archives
 
 SHARED_ARCHIVE_BYTES = 16 * 1024**2
@@ -65,6 +65,8 @@ _log = logging.getLogger(__name__)
 
 class VaultWriter:
     """The writer for one vault. Call ``store_all`` once; the attributes then describe the outcome.
+
+    Call ``close`` after the point is sealed, because the writer also prepares the archive of the descriptor.
 
     Attributes:
         archives: the names of the archives stored so far, which an interrupted run removes.
@@ -140,11 +142,14 @@ class VaultWriter:
         """Store all sources and return an entry for each, stored or failed, unless ``_reason_to_omit`` applies."""
         self.attempted = True
 
-        with closing(self), closing(self._opener):
+        with closing(self._opener):
             for position in range(len(self._sources)):
                 self._back_up_with_retries(position)
 
                 is_last = position == len(self._sources) - 1
+                if is_last and self._unstored and self.vault_error is None:
+                    self._prepare_descriptor()
+
                 unstored_bytes = sum(len(small.content) for small in self._unstored)
                 if is_last or unstored_bytes >= SHARED_ARCHIVE_BYTES:
                     self._store_small_sources()
@@ -153,6 +158,7 @@ class VaultWriter:
                     break
 
         if self.vault_error is not None:
+            self.close()
             for source in self._sources:
                 if source.name not in self._entries:
                     self._entries[source.name] = self.report_failure(source, self.vault_error)
@@ -221,6 +227,11 @@ class VaultWriter:
             else:
                 self.vault.prepare_files(self._shared_archive_name())
 
+    def _prepare_descriptor(self) -> None:
+        """Start Borg for the descriptor, so that it is ready when the last small sources are stored."""
+        with suppress(DrkitError):  # sealing runs into the same error and reports it
+            self.vault.prepare(archive_names.descriptor_name(self._cluster, self._point), file_name=DESCRIPTOR_FILE)
+
     def _store_large(self, position: int, large: LargeSource, task: Task) -> SourceEntry:
         source = large.source
         stream = large.stream
@@ -277,7 +288,12 @@ class VaultWriter:
         name = self._shared_archive_name()
         self._shared_number += 1
 
-        stored = self.vault.store_files(name, files)
+        try:
+            stored = self.vault.store_files(name, files)
+        except DrkitError:
+            self.close()  # the prepared archives share the connection that may have failed
+            raise
+
         self.archives.append(name)
         return stored
 

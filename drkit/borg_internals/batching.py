@@ -9,6 +9,7 @@ subclass adds to that queue without sending it, and notes the message ids where 
 from __future__ import annotations
 
 import fcntl
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -60,7 +61,16 @@ class BatchingRepository(remote.RemoteRepository):  # type: ignore[misc]
                 message_id = self._queue("get", id=chunk_id)
                 self.chunkid_to_msgids.setdefault(chunk_id, []).append(message_id)
 
-    def _queue(self, method: str, **arguments: bytes) -> int:
+    def request(self, method: str, **arguments: object) -> Callable[[], Any]:
+        """Queue any request. Return a function that waits for its response, once, and raises its error."""
+        message_id = self._queue(method, **arguments)
+
+        # Borg hands out a late response only for a chunk that was requested ahead.
+        placeholder = b"response %d" % message_id
+        self.chunkid_to_msgids[placeholder] = [message_id]
+        return lambda: self.get(placeholder)
+
+    def _queue(self, method: str, **arguments: object) -> int:
         self.msgid += 1
         request = {remote.MSGID: self.msgid, remote.MSG: method, remote.ARGS: arguments}
         self.to_send.push_back(msgpack.packb(request))

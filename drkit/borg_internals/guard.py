@@ -24,6 +24,7 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -31,6 +32,8 @@ ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
 """Names the file with the repository's recorded id. It is not set for a linked repository."""
 RESTORE_VARIABLE = "DRKIT_IS_RESTORE"
 """Is set if Borg runs for a restore."""
+COMMENT_FD_VARIABLE = "DRKIT_COMMENT_FD"
+"""Names an open file with the comment of a new archive. drkit may fill it after Borg has started."""
 
 DESTROY_OPTION = "--force"
 """drkit gives it to ``borg delete`` only to delete an empty repository, or the reserve that makes room on a disk."""
@@ -69,13 +72,9 @@ def main() -> None:
     gc.disable()
     is_own_command = sys.argv[2:3] in ([FIND_ARCHIVES], [KEY_SLOTS])
     try:
-        required_names.require_names(*required_names.GUARD)
-        if is_own_command:
-            required_names.require_names(*required_names.AGENT)
+        required_names.require_names(*(required_names.AGENT if is_own_command else required_names.GUARD))
     except required_names.UnsupportedBorg as error:
         _refuse(UNSUPPORTED_BORG_STATUS, str(error))
-
-    from borg import archiver  # noqa: PLC0415 - drkit imports only the constants
 
     gc.freeze()
     gc.enable()
@@ -91,6 +90,11 @@ def main() -> None:
         answer(request_fd=int(sys.argv[2]))
         return
 
+    from borg import archive, archiver  # noqa: PLC0415 - drkit imports only the constants
+
+    if COMMENT_FD_VARIABLE in os.environ:
+        _read_comment_when_saving(archive.Archive, int(os.environ[COMMENT_FD_VARIABLE]))
+
     install_checks(command=sys.argv[1])
     archiver.main()
 
@@ -102,7 +106,9 @@ def install_checks(command: str) -> None:
     from drkit.borg_internals.lock_lease import install_leases  # noqa: PLC0415 - imports Borg
 
     is_linked = ID_FILE_VARIABLE not in os.environ
-    if not is_linked:
+    if is_linked:
+        _create_keys_without_stretching()
+    else:
         _check_when_opened(repository.Repository)
         _check_when_opened(remote.RemoteRepository)
 
@@ -111,6 +117,9 @@ def install_checks(command: str) -> None:
 
     if command not in _COMMANDS_WITHOUT_LEASE:
         install_leases(only_appends=command in _APPENDING_COMMANDS, is_restore=RESTORE_VARIABLE in os.environ)
+
+    if command in _READING_COMMANDS | _APPENDING_COMMANDS:
+        _load_key_once(remote.RemoteRepository)
 
     if command in _READING_COMMANDS:
         _read_without_lock_if_unwritable(repository.Repository)
@@ -127,6 +136,36 @@ def install_checks(command: str) -> None:
 def _refuse(status: int, reason: str) -> NoReturn:
     print(reason, file=sys.stderr)  # noqa: T201 - drkit reads it with Borg's log
     sys.exit(status)
+
+
+# Saving time
+
+
+def _read_comment_when_saving(archive_class: Any, comment_fd: int) -> None:
+    original = archive_class.save
+
+    def save(archive: Any, *arguments: Any, **options: Any) -> None:
+        if "comment" in options:  # a checkpoint has none
+            options["comment"] = os.pread(comment_fd, os.fstat(comment_fd).st_size, 0).decode()
+        original(archive, *arguments, **options)
+
+    archive_class.save = save
+
+
+def _load_key_once(remote_class: Any) -> None:
+    """Save a round trip: Borg first asks whether there is a key, and then for the key."""
+    remote_class.load_key = lru_cache(maxsize=1)(remote_class.load_key)
+
+
+def _create_keys_without_stretching() -> None:
+    """Use one round of PBKDF2 for a new key. A key records its rounds, so any Borg opens it.
+
+    The passphrase of a linked repository has 256 bits, and is itself the vault's passphrase after Borg's usual rounds.
+    A guess at the vault's passphrase therefore costs as much here as it does with the vault's own key.
+    """
+    from borg.crypto import key  # noqa: PLC0415 - drkit imports only the constants
+
+    key.PBKDF2_ITERATIONS = 1
 
 
 # The repository's identity

@@ -267,6 +267,7 @@ class _Lease:
         repository.close = partial(self._close, repository.close)
 
         if self._is_remote:
+            repository.get_free_nonce = lambda: self._counter  # the server compares it with its own at each change
             repository.check = partial(self._run_on_server, Phase.COMMITTING, "check")
             repository.call_many = partial(self._call_many, repository.call_many)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, cast
 
@@ -89,6 +89,33 @@ class SharedSession:
 
     def __init__(self) -> None:
         self._remote: Any = None
+        self._heads: dict[str, _Head] = {}
+
+    def read_ahead(self, urls: Sequence[str]) -> None:
+        """Fetch what ``open`` needs of remote repositories, in one round trip each instead of five.
+
+        Their archives can then be looked up, but not opened. After an error, call ``close``.
+        """
+        requested = []
+        for url in urls:
+            location = Location(url)
+            if location.proto != "ssh":
+                continue
+            if self._remote is None:
+                self._remote = _connect(url, lock_wait=1, lock=False)
+
+            session: BatchingRepository = self._remote
+            await_id = session.request("open", path=location.path, lock=False)
+            await_counter = session.request("get_free_nonce")
+            await_key = session.request("load_key")
+            repository_id = await_id()
+
+            # Reading an object must wait for the counter. So that request travels with those for the next repository.
+            if phase_of(await_counter()) is not Phase.COMPACTING:
+                requested.append((url, repository_id, await_key(), session.request("get", id=MANIFEST_ID)))
+
+        for url, repository_id, key, await_manifest in requested:
+            self._heads[url] = _Head(url, repository_id, key, await_manifest())
 
     @contextmanager
     def open(self, url: str) -> Iterator[BorgRepository]:
@@ -96,6 +123,10 @@ class SharedSession:
 
         Do not use the result's ``id``, which may be that of the session's first repository.
         """
+        if url in self._heads:
+            yield BorgRepository(self._heads.pop(url))
+            return
+
         location = Location(url)
         if location.proto != "ssh":
             with open_without_lock(url, lock_wait=1) as repository:
@@ -134,6 +165,23 @@ class SharedSession:
         if self._remote is not None:
             self._remote.close()
             self._remote = None
+
+
+class _Head:
+    """The key and the manifest of a repository, as it stores them. Borg opens this in the repository's place."""
+
+    def __init__(self, url: str, repository_id: bytes, key: bytes, manifest: bytes) -> None:
+        self.id = repository_id
+        self.id_str = repository_id.hex()
+        self._location = Location(url)
+        self._key = key
+        self._objects = {MANIFEST_ID: manifest}
+
+    def load_key(self) -> bytes:
+        return self._key
+
+    def get(self, object_id: bytes) -> bytes:
+        return self._objects[object_id]
 
 
 class BorgRepository:

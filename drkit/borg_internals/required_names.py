@@ -26,15 +26,17 @@ class Names(NamedTuple):
 _PATCHED_BY_LEASE = ("close", "commit", "commit_nonce_reservation", "delete", "preload", "put", "save_key")
 
 GUARD = (
+    Names("borg.archive:Archive", patches=("save",)),
     Names("borg.archiver", uses=("main",)),
     Names("borg.cache:CacheConfig", uses=("close", "load"), patches=("exists",)),
     Names("borg.cache:LocalCache", uses=("cache_config", "create", "path"), patches=("open",)),
     Names("borg.cache:SecurityManager", uses=("repository",), patches=("assert_secure", "assert_no_manifest_replay")),
+    Names("borg.crypto.key", patches=("PBKDF2_ITERATIONS",)),
     Names("borg.crypto.key:RepoKey", uses=("logically_encrypted", "nonce_manager", "repository_id")),
     Names("borg.crypto.nonces:NonceManager", patches=("manifest_nonce",)),
     Names("borg.locking", uses=("LockError", "LockErrorT", "LockTimeout", "NotMyLock")),
-    Names("borg.remote:RemoteRepository", uses=("async_response", "call"), patches=("call_many", "check")),
-    Names("borg.remote:RemoteRepository", uses=("break_lock", "get_free_nonce"), patches=_PATCHED_BY_LEASE),
+    Names("borg.remote:RemoteRepository", uses=("async_response", "call"), patches=("call_many", "check", "load_key")),
+    Names("borg.remote:RemoteRepository", uses=("break_lock",), patches=("get_free_nonce", *_PATCHED_BY_LEASE)),
     Names("borg.repository:Repository", uses=("break_lock", "get_free_nonce"), patches=_PATCHED_BY_LEASE),
     Names("borg.repository:Repository", patches=("do_lock", "lock")),
     Names(

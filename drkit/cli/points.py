@@ -78,10 +78,13 @@ def list_points(
 
 
 def _show_catalog(config_file: Path | None, from_vault: str = "", *, as_json: bool) -> None:
-    from drkit.browse import inspect_points
     from drkit.vault.site import open_site
 
-    listing = inspect_points.list_points(open_site(config_file), reporter(), from_vault)
+    site = open_site(config_file)
+    with site.reading_ahead(from_vault):
+        from drkit.browse import inspect_points
+
+    listing = inspect_points.list_points(site, reporter(), from_vault)
     if as_json:
         show_json(listing)
     else:

@@ -128,7 +128,7 @@ class Vault(Protocol):
         ...
 
     def prepare(self, name: str, *, file_name: str) -> None:
-        """Do the start-up work for a later ``store`` without a comment, while other archives are stored.
+        """Do the start-up work for a later ``store``, while other archives are stored.
 
         Preparing takes no lock, and an archive that is never stored leaves nothing behind.
         """

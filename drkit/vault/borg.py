@@ -31,6 +31,9 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
+
 from drkit.borg_internals import guard
 from drkit.cluster import host_keys
 from drkit.common import errors, process, state, watchdog
@@ -228,7 +231,7 @@ class BorgVault:
 
     @cached_property
     def cache_key(self) -> bytes:
-        return hashlib.pbkdf2_hmac("sha256", self.passphrase.encode(), self.identity.encode(), _KEY_ITERATIONS)
+        return derive_key(self.passphrase, self.identity)
 
     def with_state_in(self, directory: Path) -> BorgVault:
         """Return the same vault with Borg's cache and security records in another directory.
@@ -322,11 +325,10 @@ class BorgVault:
     def prepare(self, name: str, *, file_name: str) -> None:
         """Start Borg and ``borg serve`` for a later ``store``. Local repositories do not need this.
 
-        An ``SshDelay`` holds back Borg's requests until then, so it takes no lock yet. The archive gets no comment,
-        even if ``store`` is called with one.
+        An ``SshDelay`` holds back Borg's requests until then, so it takes no lock yet.
         """
         if self._ssh is not None and name not in self._creations:
-            self._creations[name] = self._start_creation(name, file_name, comment="", delay=self._ssh.new_delay())
+            self._creations[name] = self._start_creation(name, file_name, delay=self._ssh.new_delay())
 
     def prepare_files(self, name: str) -> None:
         if self._ssh is not None and name not in self._imports:
@@ -346,8 +348,9 @@ class BorgVault:
 
         Borg reads from a small program, ``gate.py``, which lets it commit only after ``stream.finish`` has returned.
         """
-        creation = _take_alive(self._creations, name) or self._start_creation(name, file_name, comment, delay=None)
+        creation = _take_alive(self._creations, name) or self._start_creation(name, file_name, delay=None)
         with self._writing(creation):
+            creation.set_comment(comment)
             transfer, stdout = creation.feed(head, stream, progress, self.repository.lock_wait)
 
         stored = self._parse_result(name, creation, stdout, started=transfer.started)
@@ -401,24 +404,21 @@ class BorgVault:
         borg, stderr = self._start(argv, stdin=tar.fileno(), delay=delay)
         return ArchiveImport(borg, stderr, tar, delay)
 
-    def _start_creation(self, name: str, file_name: str, comment: str, delay: SshDelay | None) -> ArchiveCreation:
-        argv = borg_command.create_archive(
-            self.repository,
-            name,
-            file_name=file_name,
-            comment=comment,
-            command=[sys.executable, "-I", "-S", gate.__file__],
-        )
+    def _start_creation(self, name: str, file_name: str, delay: SshDelay | None) -> ArchiveCreation:
+        command = [sys.executable, "-I", "-S", gate.__file__]
+        argv = borg_command.create_archive(self.repository, name, file_name=file_name, command=command)
 
+        comment = new_memory_file()
         control, gate_stdin = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with gate_stdin:
             try:
-                borg, stderr = self._start(argv, stdin=gate_stdin.fileno(), delay=delay)
+                borg, stderr = self._start(argv, stdin=gate_stdin.fileno(), delay=delay, comment=comment)
             except BaseException:
                 control.close()
+                comment.close()
                 raise
 
-        return ArchiveCreation(borg, stderr, control, delay)
+        return ArchiveCreation(borg, stderr, control, comment, delay)
 
     # Reading archives
 
@@ -598,11 +598,19 @@ class BorgVault:
             os.close(passphrase_fd)
 
     def _start(
-        self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, delay: SshDelay | None = None
+        self,
+        arguments: Sequence[str],
+        stdin: int = subprocess.DEVNULL,
+        delay: SshDelay | None = None,
+        comment: IO[bytes] | None = None,
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
         """Start Borg without waiting for it, and return the process and the reader of its log."""
         try:
             with self._environment(delay) as (env, fds):
+                if comment is not None:
+                    env[guard.COMMENT_FD_VARIABLE] = str(comment.fileno())
+                    fds.append(comment.fileno())
+
                 borg = process.spawn([*BORG, *arguments], name="borg", env=env, pass_fds=fds, stdin=stdin)
         except BaseException:
             if delay is not None:
@@ -699,8 +707,13 @@ class BorgVault:
         return error
 
 
+def derive_key(passphrase: str, salt: str) -> bytes:
+    """Return 32 bytes of PBKDF2-HMAC-SHA256. hashlib takes three times as long with the OpenSSL 3.0 of Debian 12."""
+    return PBKDF2HMAC(SHA256(), SHA256.digest_size, salt.encode(), _KEY_ITERATIONS).derive(passphrase.encode())
+
+
 def _linked_passphrase(passphrase: str, name: str) -> str:
-    return register_secret(hashlib.pbkdf2_hmac("sha256", passphrase.encode(), name.encode(), _KEY_ITERATIONS).hex())
+    return register_secret(derive_key(passphrase, name).hex())
 
 
 def _read_local_slot(repository: Path) -> KeySlot | errors.DrkitError:

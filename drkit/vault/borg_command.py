@@ -142,13 +142,11 @@ def list_comments(repository: Repository, glob: str) -> list[str]:
     return ["list", *_common_options(repository), *options, repository.location]
 
 
-def create_archive(
-    repository: Repository, name: str, *, file_name: str, comment: str, command: Sequence[str]
-) -> list[str]:
+def create_archive(repository: Repository, name: str, *, file_name: str, command: Sequence[str]) -> list[str]:
     """Build ``borg create`` to store the output of ``command``, but only if it exits with 0."""
     options = ["--json", "--compression", repository.compression]
     options += ["--files-cache", "disabled"]  # it cannot help with a stream
-    options += ["--stdin-name", file_name, "--comment", escape(comment), "--content-from-command"]
+    options += ["--stdin-name", file_name, "--content-from-command"]
 
     return ["create", *_common_options(repository), *options, _archive(repository, name), "--", *command]
 

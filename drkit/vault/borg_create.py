@@ -140,13 +140,24 @@ def write_tar(file: IO[bytes], contents: Mapping[str, bytes]) -> None:
 
 
 class ArchiveCreation(ArchiveProcess):
-    """A running ``borg create`` with its gate's control socket."""
+    """A running ``borg create`` with its gate's control socket, and the file from which it will read its comment."""
 
     def __init__(
-        self, borg: subprocess.Popen[bytes], stderr: process.TailReader, control: socket.socket, delay: SshDelay | None
+        self,
+        borg: subprocess.Popen[bytes],
+        stderr: process.TailReader,
+        control: socket.socket,
+        comment: IO[bytes],
+        delay: SshDelay | None,
     ) -> None:
         super().__init__(borg, stderr, delay)
         self._control = control
+        self._comment = comment
+
+    def set_comment(self, comment: str) -> None:
+        """Give the archive a comment. Call this once, before ``feed``."""
+        self._comment.write(comment.encode())
+        self._comment.flush()
 
     def feed(
         self, head: bytes, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float
@@ -174,6 +185,7 @@ class ArchiveCreation(ArchiveProcess):
     def close(self) -> None:
         self._control.close()  # first, so that a waiting gate exits by itself
         super().close()
+        self._comment.close()
 
     def _await_transfer(
         self, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float

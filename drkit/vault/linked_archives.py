@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import cast
@@ -19,10 +20,14 @@ _log = logging.getLogger(__name__)
 
 
 class LinkedArchives:
-    """Looks up linked archives with the keys of a restore, each only once. Use one object for one set of vaults."""
+    """Looks up linked archives with the keys of a restore, each only once, even if two threads ask for it.
+
+    Use one object for one set of vaults.
+    """
 
     def __init__(self) -> None:
         self._problems: dict[tuple[str, LinkedArchive], DrkitError | None] = {}
+        self._lock = threading.Lock()
 
     def find_unreadable(
         self, vaults: Mapping[str, Vault], entries: Iterable[SourceEntry]
@@ -34,14 +39,8 @@ class LinkedArchives:
         keys = [(entry.name, entry.vault, entry.linked) for entry in entries if entry.linked and entry.vault in vaults]
 
         for name in dict.fromkeys(vault for _, vault, _ in keys):
-            new = [archive for _, vault, archive in keys if vault == name and (name, archive) not in self._problems]
-            try:
-                problems = _look_up(vaults[name], new)
-            except DrkitError as error:
-                process.check_interrupt()
-                problems = dict.fromkeys(new, error)
-
-            self._problems |= {(name, archive): problems.get(archive) for archive in new}
+            with self._lock:
+                self._look_up_new(name, vaults[name], [archive for _, vault, archive in keys if vault == name])
 
         unreadable: dict[str, dict[str, DrkitError]] = defaultdict(dict)
         for source, vault, archive in keys:
@@ -49,6 +48,16 @@ class LinkedArchives:
                 unreadable[source][vault] = problem
 
         return dict(unreadable)
+
+    def _look_up_new(self, name: str, vault: Vault, archives: Iterable[LinkedArchive]) -> None:
+        new = [archive for archive in archives if (name, archive) not in self._problems]
+        try:
+            problems = _look_up(vault, new)
+        except DrkitError as error:
+            process.check_interrupt()
+            problems = dict.fromkeys(new, error)
+
+        self._problems |= {(name, archive): problems.get(archive) for archive in new}
 
 
 def describe_unreadable(source: str, errors: Iterable[DrkitError]) -> str:

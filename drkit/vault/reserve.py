@@ -69,7 +69,7 @@ class Reserve(BorgVault):
 
         name = f"{count}-{secrets.token_hex(4)}"
         source = ["head", "-c", str(count), "/dev/urandom"]
-        argv = borg_command.create_archive(self.repository, name, file_name="random", comment="", command=source)
+        argv = borg_command.create_archive(self.repository, name, file_name="random", command=source)
         self._write(argv, _UPLOAD_SECONDS)
 
     def _stored_bytes(self) -> int:

@@ -1,4 +1,4 @@
-"""Share the results of PBKDF2 among test processes. Each command of drkit derives the same keys, in 0.2 s each."""
+"""Share the results of PBKDF2 among test processes. Each command of drkit derives the same keys."""
 
 from __future__ import annotations
 
@@ -7,25 +7,23 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-_pbkdf2_hmac = hashlib.pbkdf2_hmac
+from drkit.vault.borg import derive_key
 
 
 @dataclass(frozen=True)
 class DerivedKeys:
-    """``hashlib.pbkdf2_hmac`` with a cache. Each key is the target of a link, which appears in one step."""
+    """``derive_key`` with a cache. Each key is the target of a link, which appears in one step."""
 
     directory: Path
 
-    def __call__(
-        self, hash_name: str, password: bytes, salt: bytes, iterations: int, dklen: int | None = None
-    ) -> bytes:
-        arguments = (hash_name, bytes(password), bytes(salt), iterations, dklen)
+    def __call__(self, passphrase: str, salt: str) -> bytes:
+        arguments = (passphrase, salt)
         link = self.directory / hashlib.sha256(repr(arguments).encode()).hexdigest()
 
         with suppress(OSError):
             return bytes.fromhex(link.readlink().name)
 
-        key = _pbkdf2_hmac(*arguments)
+        key = derive_key(*arguments)
         with suppress(OSError):  # another process was first
             link.symlink_to(key.hex())
 

@@ -6,7 +6,6 @@ The imports take most of a short command's time. Tests of the installed program 
 from __future__ import annotations
 
 import atexit
-import hashlib
 import multiprocessing
 import os
 import sys
@@ -34,7 +33,7 @@ def run_forked(
             "borg_command": borg.BORG,
             "thread": threading.get_native_id(),
             "hosts": hosts,
-            "derive_key": hashlib.pbkdf2_hmac,
+            "derive_key": borg.derive_key,
         }
         child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err), kwargs=inherited)
         child.start()
@@ -72,7 +71,7 @@ def _run(
     os.environ.update(env)
     sys.argv = argv
     borg.BORG = borg_command
-    hashlib.pbkdf2_hmac = derive_key
+    borg.derive_key = derive_key
     tempfile.tempdir = None
     try:
         main()

@@ -19,7 +19,7 @@ from drkit.config.model import Config
 from drkit.config.sections import Secret
 from drkit.providers.hetzner import storage_box
 from drkit.providers.hetzner.cloud_api import HetznerApi, IgnoredErrors, parsing_responses
-from drkit.providers.hetzner.storage_box import StorageBox
+from drkit.providers.hetzner.storage_box import StorageBox, StorageBoxLookup
 from drkit.providers.hetzner.tokens import probe_token
 
 if TYPE_CHECKING:
@@ -49,13 +49,13 @@ class Snapshots(Value):
         return self.newest is not None and self.newest >= moment
 
 
-def read_snapshots(config: Config, vault: str) -> Snapshots | None:
+def read_snapshots(config: Config, vault: str, lookup: StorageBoxLookup) -> Snapshots | None:
     """Return the snapshots of a vault's Storage Box, or None if no configured token belongs to its project.
 
     Raises:
         DrkitError: the API is unreachable, or refuses a token.
     """
-    connected = storage_box.storage_box_for_vault(config, vault)
+    connected = storage_box.storage_box_for_vault(config, vault, lookup)
     if connected is None:
         return None
 
@@ -66,7 +66,7 @@ def read_snapshots(config: Config, vault: str) -> Snapshots | None:
         snapshots = bound_box.get_snapshot_all()
         newest = max((snapshot.created for snapshot in snapshots if snapshot.created), default=None)
 
-    deletable_with = _find_deleting_token(config, config.vaults[vault].url)
+    deletable_with = _find_deleting_token(config, config.vaults[vault].url, lookup)
     return Snapshots(box=box.name, kept_days=kept_days, newest=newest, deletable_with=deletable_with)
 
 
@@ -81,7 +81,7 @@ def _kept_days(plan: StorageBoxSnapshotPlan | None) -> int:
     return plan.max_snapshots
 
 
-def _find_deleting_token(config: Config, url: str) -> str:
+def _find_deleting_token(config: Config, url: str, lookup: StorageBoxLookup) -> str:
     """Return the setting of a write token whose project has the Storage Box, or an empty string."""
     settings_by_token: dict[str, str] = {}
     withheld = _withheld_from_pod(config)
@@ -93,7 +93,7 @@ def _find_deleting_token(config: Config, url: str) -> str:
             withheld.append(setting)
 
     for token, setting in settings_by_token.items():
-        if not _sees_storage_box(token, url):
+        if not _sees_storage_box(token, url, lookup):
             continue
 
         if probe_token(token, setting, needs_write=False).may_write:
@@ -106,9 +106,9 @@ def _find_deleting_token(config: Config, url: str) -> str:
     return ""
 
 
-def _sees_storage_box(token: str, url: str) -> bool:
+def _sees_storage_box(token: str, url: str, lookup: StorageBoxLookup) -> bool:
     with IgnoredErrors("unauthorized"):  # a revoked token can delete nothing
-        return storage_box.find_storage_box(storage_box.connect(token), url) is not None
+        return lookup.find(token, url) is not None
     return False
 
 

@@ -105,7 +105,7 @@ def find_storage_box(api: HetznerApi, url: str) -> StorageBox | None:
     Raises:
         ProviderFailed: the API is unreachable or refuses the token.
     """
-    account = parse_account(url) or urlsplit(url).username
+    account = _account_of(url)
     if account is None:
         return None
 
@@ -114,20 +114,25 @@ def find_storage_box(api: HetznerApi, url: str) -> StorageBox | None:
         return next((_describe(box) for box in boxes if box.username == account), None)
 
 
-def require_storage_box(api: HetznerApi, url: str, setting: str) -> StorageBox:
-    """Return the Storage Box of the vault at ``url``.
+def _account_of(url: str) -> str | None:
+    return parse_account(url) or urlsplit(url).username
 
-    Raises:
-        ConfigurationError: the token's project does not contain it. The message names the token by ``setting``.
-        ProviderFailed: as for ``find_storage_box``.
-    """
-    box = find_storage_box(api, url)
-    if box is None:
-        raise ConfigurationError(
-            f"{setting}: the token's project has no Storage Box for {url}", "use a token of the Storage Box's project"
-        )
 
-    return box
+class StorageBoxLookup:
+    """Asks the API once for each token and account. Use a new object for each status, which must be current."""
+
+    def __init__(self) -> None:
+        self._found: dict[tuple[str, str | None], ConnectedStorageBox | None] = {}
+
+    def find(self, token: str, url: str) -> ConnectedStorageBox | None:
+        """Return the result of ``find_storage_box`` with its client. Raises as that does."""
+        key = (token, _account_of(url))
+        if key not in self._found:
+            api = connect(token)
+            box = find_storage_box(api, url)
+            self._found[key] = ConnectedStorageBox(api, box) if box else None
+
+        return self._found[key]
 
 
 def vault_names(config: Config) -> list[str]:
@@ -144,7 +149,9 @@ def _is_on_storage_box(config: Config, name: str) -> bool:
     return parse_account(vault.url) is not None and not is_disposable(config.drills.provider)
 
 
-def storage_box_for_vault(config: Config, name: str) -> ConnectedStorageBox | None:
+def storage_box_for_vault(
+    config: Config, name: str, lookup: StorageBoxLookup | None = None
+) -> ConnectedStorageBox | None:
     """Find a vault's Storage Box with the vault's own token, or else with the cluster's.
 
     Returns:
@@ -155,21 +162,23 @@ def storage_box_for_vault(config: Config, name: str) -> ConnectedStorageBox | No
         ProviderFailed: as for ``find_storage_box``.
     """
     vault = config.vaults[name]
+    lookup = lookup or StorageBoxLookup()
+
     if vault.storage_box.token is not None:
         setting = f"vaults.{name}.storage_box.token"
-        api = connect(secrets.fetch(vault.storage_box.token, setting))
-        return ConnectedStorageBox(api, require_storage_box(api, vault.url, setting))
+        found = lookup.find(secrets.fetch(vault.storage_box.token, setting), vault.url)
+        if found is None:
+            message = f"{setting}: the token's project has no Storage Box for {vault.url}"
+            raise ConfigurationError(message, "use a token of the Storage Box's project")
+        return found
 
     if config.cluster.token is None:
         return None
 
-    api = connect(secrets.fetch(config.cluster.token, "cluster.token"))
-    box = find_storage_box(api, vault.url)
-    if box is None:
+    found = lookup.find(secrets.fetch(config.cluster.token, "cluster.token"), vault.url)
+    if found is None:
         _log.info("skipping the Storage Box of vault %s: it is not in the cluster's project", name)
-        return None
-
-    return ConnectedStorageBox(api, box)
+    return found
 
 
 def access_settings(api: HetznerApi, box: StorageBox, url: str) -> dict[str, bool] | None:

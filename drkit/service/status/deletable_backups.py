@@ -21,6 +21,7 @@ from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
 from drkit.providers.hetzner import storage_box
 from drkit.providers.hetzner.snapshots import Snapshots, read_snapshots
+from drkit.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.service.status.findings import note, risk
 from drkit.service.status.model import ACCEPTABLE
 from drkit.vault.borg_command import vault_identity
@@ -50,7 +51,12 @@ class _LastAnswer(Value):
 
 
 def read_deletable_findings(
-    config: Config, archives: Sequence[SourceEntry], onsite: Container[str], first_backup: datetime, now: datetime
+    config: Config,
+    archives: Sequence[SourceEntry],
+    onsite: Container[str],
+    first_backup: datetime,
+    now: datetime,
+    lookup: StorageBoxLookup,
 ) -> Iterator[Finding]:
     """Yield one finding if some sources have no backup that is out of the reach of drkit's credentials.
 
@@ -70,7 +76,7 @@ def read_deletable_findings(
 
         directory = posixpath.dirname(config.vaults[entry.vault].url)
         if directory not in flaws_by_directory:
-            flaws_by_directory[directory] = _read_flaw(config, entry.vault, first_backup, now)
+            flaws_by_directory[directory] = _read_flaw(config, entry.vault, first_backup, now, lookup)
         flaws_by_source.setdefault(entry.name, []).append(flaws_by_directory[directory])
 
     # A source is as safe as the best of its vaults.
@@ -96,14 +102,16 @@ def _is_copied(config: Config, entry: SourceEntry) -> bool:
     return any(copy.volumes or not is_volume for copy in config.copies.values())
 
 
-def _read_flaw(config: Config, vault: str, first_backup: datetime, now: datetime) -> Finding | None:
+def _read_flaw(
+    config: Config, vault: str, first_backup: datetime, now: datetime, lookup: StorageBoxLookup
+) -> Finding | None:
     """Return why snapshots do not protect a vault, or None if they do."""
     if vault not in storage_box.vault_names(config):
         hint = "set volumes: true for a copy in drkit.yaml" if config.copies else _INIT_HINT
         return _flaw("no locked copy has them", hint)
 
     try:
-        snapshots = _read_despite_outage(config, vault, now)
+        snapshots = _read_despite_outage(config, vault, now, lookup)
     except DrkitError as error:
         return _failure(f"the snapshots cannot be listed: {error.message}", "STORAGE_BOX_TOKEN=… drkit init")
 
@@ -154,13 +162,13 @@ def _flaw(reason: str, hint: str) -> Finding:
     return risk(DELETABLE, reason, hint, code=ACCEPTABLE)
 
 
-def _read_despite_outage(config: Config, vault: str, now: datetime) -> Snapshots | None:
+def _read_despite_outage(config: Config, vault: str, now: datetime, lookup: StorageBoxLookup) -> Snapshots | None:
     """Ask Hetzner, or else return its recent answer: an outage of the API deletes no snapshot."""
     path = state.cache_dir() / f"{vault_identity(config.vaults[vault].url)}.snapshots.json"
     cache = StateFile[_LastAnswer | None](path, _LastAnswer, default=None)
 
     try:
-        snapshots = read_snapshots(config, vault)
+        snapshots = read_snapshots(config, vault, lookup)
     except ConfigurationError:  # such as a project that no longer has the Storage Box
         raise
     except DrkitError:

@@ -6,11 +6,15 @@ from collections.abc import Iterable
 
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.source_history import read_backup_history
+from drkit.cluster.kube.kubeconfig import official_client
+from drkit.common import process
 from drkit.common.clock import Clock
 from drkit.common.errors import NoRepository
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
+from drkit.config.model import Config
+from drkit.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.recovery.check import check_recovery
 from drkit.recovery.risk_record import accepted_risks
 from drkit.restore.listing import list_running_restores
@@ -19,7 +23,7 @@ from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.facts import StatusFacts
-from drkit.service.status.live_cluster import read_cluster_health, read_live_findings
+from drkit.service.status.live_cluster import read_live_cluster
 from drkit.service.status.points import describe_points, read_regular_points
 from drkit.service.status.rehearsals import read_rehearsal_facts
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
@@ -30,13 +34,15 @@ from drkit.service.status.torn_volumes import read_torn_volumes
 from drkit.service.status.vault_keys import read_key_findings
 from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
 from drkit.service.status.verification import configured_deep_interval
-from drkit.sources.kinds import read_continuous_status
+from drkit.sources.kinds import KINDS, read_continuous_status
 from drkit.vault.linked_archives import LinkedArchives
 from drkit.vault.points.catalog import build_catalog, list_vaults
 from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.vault.site import Site
 from drkit.verify.known_problems import failed_trials, known_problems
 from drkit.verify.recoverability import assess_recoverability
+
+_BACKGROUND_READS = 4
 
 
 def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Iterable[Finding] = ()) -> StatusFacts:
@@ -50,7 +56,10 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
 
     # Read the records first: a backup that is sealed after the vaults were listed would look missing.
     recorded = read_all_recorded_archives(site.vaults, cluster)
-    listings = list_vaults(site.slug, site.vaults)
+    with process.thread_pool(1, "status") as pool:
+        listing = pool.submit(list_vaults, site.slug, site.vaults)
+        _import_while_waiting(config)
+        listings = listing.result()
     now = clock.now()
 
     # One catalog, as three readers see it: drkit copy takes it as listed, a restore needs to know which archives were
@@ -66,16 +75,25 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     first_backup = min((point.created for point in catalog.points), default=now)
 
     linked = LinkedArchives()
+    boxes = StorageBoxLookup()
     reachable = {name: vault for name, vault in site.vaults.items() if name not in listings.failed}
-
-    # This precedes the reading of the accepted risks, which it restores if their record was lost.
     unreachable = [name for name, error in listings.failed.items() if not isinstance(error, NoRepository)]
-    recovery = check_recovery(site, listed_catalog.points, unreachable)
+
+    # These mostly wait for other machines. They end before the accepted risks are read, because the check of the
+    # recovery key restores those if their record was lost.
+    with process.thread_pool(_BACKGROUND_READS, "status") as pool:
+        unreadable_volumes = pool.submit(linked.find_unreadable, reachable, newest_archives)
+        recovery = pool.submit(check_recovery, site, listed_catalog.points, unreachable)
+        continuous = pool.submit(read_continuous_status, site, reporter)
+        live_cluster = pool.submit(read_live_cluster, config)
+
+        targets = read_target_findings(site, restorable_catalog, listings, recorded, linked, reporter)
+        vaults = tuple(read_vault_facts(name, config, listings, catalog, now, boxes) for name in site.vaults)
+        deletable = tuple(read_deletable_findings(config, newest_archives, onsite_vaults, first_backup, now, boxes))
+        pool.shutdown()  # wait inside the block, so that a signal stops their programs
 
     trials = failed_trials(cluster).read()
     restore_skipped = frozenset(name for name in source_names if config.verify.skips_restore(name))
-
-    health = read_cluster_health(config)
 
     return StatusFacts(
         now=now,
@@ -84,16 +102,16 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         points=describe_points(catalog, only_read={*trials, *restore_skipped}),
         history=read_backup_history(cluster, catalog.points, source_names, now),
         shrinkage=tuple(unaccepted_losses(catalog.points)),
-        continuous=read_continuous_status(site, reporter),
+        continuous=continuous.result(),
         # Where it is stored.
-        vaults=tuple(read_vault_facts(name, config, listings, catalog, now) for name in site.vaults),
+        vaults=vaults,
         storages=read_storage_facts(config, listings.failed, now),
         vault_error=listings.fatal_error,
         unused_vaults=find_unused_vaults(config, descriptor),
-        unreadable_volumes=linked.find_unreadable(reachable, newest_archives),
+        unreadable_volumes=unreadable_volumes.result(),
         copies=read_copy_facts(site, listed_catalog),
         onsite_vaults=onsite_vaults,
-        deletable=tuple(read_deletable_findings(config, newest_archives, onsite_vaults, first_backup, now)),
+        deletable=deletable,
         one_account=tuple(check_one_account(config, newest_archives)),
         # Whether it was tested.
         failed_trials=trials,
@@ -103,15 +121,15 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         deep_verify_interval=configured_deep_interval(config),
         drills=read_drill_facts(cluster),
         # Whether it can come back.
-        recovery=recovery,
-        targets=read_target_findings(site, restorable_catalog, listings, recorded, linked, reporter),
+        recovery=recovery.result(),
+        targets=targets,
         restores=read_restores(config),
         full_restores=read_full_restores(config),
         rehearsals=read_rehearsal_facts(config, now),
         unadopted=read_unadopted_restore(config),
-        health=health,
+        health=live_cluster.result().health,
         running_restores=list_running_restores(cluster),
-        live_cluster=() if health and health.is_down else read_live_findings(config),
+        live_cluster=live_cluster.result().findings,
         # Whether it will stay that way.
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=None if config.is_remote_control else job_records.read_scheduler_facts(config),
@@ -121,3 +139,11 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         # This comes last, because reading the other facts adds to it.
         unreadable_records=tuple(list_unreadable_records()),
     )
+
+
+def _import_while_waiting(config: Config) -> list[object]:
+    """Import the slowest modules that the status will need. Reading ``restorer`` does the import."""
+    modules: list[object] = [kind.restorer for kind in KINDS.values() if config.rebuild_targets]
+    if config.cluster.kubeconfig is not None:
+        modules.append(official_client())
+    return modules

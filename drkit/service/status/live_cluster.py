@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from typing import NamedTuple
 
 from drkit.cluster import lease
 from drkit.cluster.kube.api import KubeApi
@@ -29,20 +30,48 @@ _MAX_NAMED_NODES = 3
 _log = logging.getLogger(__name__)
 
 
+class LiveCluster(NamedTuple):
+    """``health`` is None if there is no cluster. One that does not answer has no findings."""
+
+    health: ClusterHealth | None
+    findings: tuple[Finding, ...] = ()
+
+
 def read_cluster_health(config: Config) -> ClusterHealth | None:
     """Ask the API server for its nodes, for a few seconds at most. Return None if there is no cluster."""
+    return read_live_cluster(config, with_findings=False).health
+
+
+def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveCluster:
+    """Read the health and the findings over one connection. An error of the cluster becomes its health."""
     try:
         api = connect_cluster(config.cluster, _HEALTH_LIMITS)
-        if api is None:
-            return None
+    except DrkitError as error:
+        return LiveCluster(_health_after(error, config))
+    if api is None:
+        return LiveCluster(health=None)
 
-        with closing(api):
-            nodes = NodeView.read_all(api)
-    except (KubeUnreachable, NodeUnreachable) as error:
+    with closing(api):  # a process that serves metrics reads the status again and again
+        health = _read_health(api, config)
+        if health.is_down or not with_findings:
+            return LiveCluster(health)
+
+        return LiveCluster(health, _read_findings(api))
+
+
+def _health_after(error: DrkitError, config: Config) -> ClusterHealth:
+    if isinstance(error, KubeUnreachable | NodeUnreachable):
         _log.info("the cluster does not answer: %s", error.message)
         return ClusterHealth(Answer.NO, "its API server does not answer", _rebuild_hint(config))
+
+    return ClusterHealth(Answer.UNKNOWN, error.message, "drkit check")
+
+
+def _read_health(api: KubeApi, config: Config) -> ClusterHealth:
+    try:
+        nodes = NodeView.read_all(api)
     except DrkitError as error:
-        return ClusterHealth(Answer.UNKNOWN, error.message, "drkit check")
+        return _health_after(error, config)
 
     unready = [node.name for node in nodes if not node.ready]
     detail = f"{len(nodes) - len(unready)} of {len(nodes)} nodes are ready"
@@ -60,15 +89,9 @@ def _rebuild_hint(config: Config) -> str:
     return "drkit runbook every-node-lost"
 
 
-def read_live_findings(config: Config) -> tuple[Finding, ...]:
-    """Return the findings; none if the cluster does not answer, because the status has to work after its loss."""
+def _read_findings(api: KubeApi) -> tuple[Finding, ...]:
     try:
-        api = connect_cluster(config.cluster, FAIL_FAST_LIMITS)
-        if api is None:
-            return ()
-
-        with closing(api):  # a process that serves metrics reads the status again and again
-            return (*_check_gate(api), *list_pauses(api))
+        return (*_check_gate(api), *list_pauses(api))
     except DrkitError as error:
         _log.info("not looking for a closed gate or paused deployments: %s", error.message)
         return ()

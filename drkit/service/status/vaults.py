@@ -12,6 +12,7 @@ from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import DATABASES, WAL
 from drkit.providers.hetzner import storage_box
+from drkit.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.facts import StatusFacts, VaultFacts
 from drkit.service.status.findings import loss, note, risk
@@ -23,7 +24,9 @@ from drkit.verify import read_log
 from drkit.verify.recoverability import longest_interval
 
 
-def read_vault_facts(name: str, config: Config, listings: VaultListings, catalog: Catalog, now: datetime) -> VaultFacts:
+def read_vault_facts(
+    name: str, config: Config, listings: VaultListings, catalog: Catalog, now: datetime, lookup: StorageBoxLookup
+) -> VaultFacts:
     """Return the state of a listed vault. For one on a Storage Box, also ask Hetzner how full that is."""
     settings = config.vaults.get(name)
     schedule = settings.schedule if settings else None
@@ -51,15 +54,15 @@ def read_vault_facts(name: str, config: Config, listings: VaultListings, catalog
         busy=isinstance(failure, VaultLocked),
         coverage=coverage,
     )
-    return _with_storage_box(vault, config)
+    return _with_storage_box(vault, config, lookup)
 
 
-def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
+def _with_storage_box(vault: VaultFacts, config: Config, lookup: StorageBoxLookup) -> VaultFacts:
     if vault.name not in storage_box.vault_names(config):
         return vault
 
     try:
-        match = storage_box.storage_box_for_vault(config, vault.name)
+        match = storage_box.storage_box_for_vault(config, vault.name, lookup)
     except DrkitError as error:
         return replace(vault, storage_box_error=error.message)
     if not match:

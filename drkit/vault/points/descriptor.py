@@ -22,6 +22,7 @@ import re
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
 from drkit.common.errors import BackupFailed, VerificationFailed
@@ -40,7 +41,9 @@ _SUMMARY_MARKER = "drkit1"
 _MALFORMED = "the summary of a recovery point is malformed"
 _MAX_SUMMARY_BYTES = 4 * 1024 * 1024
 _MAX_COMMENT_BYTES = 120 * 1024
-"""Borg accepts a comment only as an argument, which Linux limits to 128 KiB (MAX_ARG_STRLEN)."""
+"""Borg's command line takes a comment only as an argument, which Linux limits to 128 KiB (MAX_ARG_STRLEN)."""
+_DECODED_SUMMARIES = 128
+"""A command meets the same summary in each vault, and again in this machine's records of them."""
 _OPTIONAL_SUMMARY_FIELDS = frozenset({"sha256", "file", "started", "ended", "error", "description"})
 """Fields of ``SourceEntry`` and ``Shrinkage`` that a summary omits if it is too large. The full text has them."""
 
@@ -432,6 +435,7 @@ def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> 
     return comment
 
 
+@lru_cache(maxsize=_DECODED_SUMMARIES)
 def decode_summary(comment: str, verifier: Verifier) -> Summary:
     """Parse and verify the summary in an archive comment.
 

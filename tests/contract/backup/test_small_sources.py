@@ -120,7 +120,8 @@ def test_repeated_backup_starts_borg_for_the_first_source_before_reading_it(
     prepared.clear()
     (entry,) = back_up(vaults, sources).sources
     assert expected in entry.archive
-    assert all(expected in name for name, _ in prepared)
+    for_descriptor = {"point"} if entry.path else set()  # it starts while small sources are being stored
+    assert {name.rpartition(".")[2] for name, _ in prepared} == {entry.archive.rpartition(".")[2], *for_descriptor}
     assert prepared[0][1] == 1, "only the earlier backup has read the source"
 
 

@@ -11,6 +11,7 @@ import pytest
 from drkit.cli.init_dialog import TerminalDialog
 from drkit.common.findings import Finding
 from drkit.config.loader import load_config, update_config
+from drkit.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.setup.offer_undeletable_copy import offer_undeletable_copy
 from drkit.vault.points.descriptor import LinkedArchive
@@ -47,7 +48,7 @@ def day(number: int) -> datetime:
 
 
 def risk_on(file: Path, now: datetime) -> str:
-    findings = read_deletable_findings(load_config(file), ARCHIVES, (), FIRST_BACKUP, now)
+    findings = read_deletable_findings(load_config(file), ARCHIVES, (), FIRST_BACKUP, now, StorageBoxLookup())
     return " ".join(finding.message for finding in findings if finding.is_failure)
 
 

@@ -48,9 +48,11 @@ def test_prepared_archives_do_not_block_the_vault_and_store_in_any_order(vault: 
         vault.prepare(name(number), file_name="database.dump")
     _store(vault, name(32), b"written meanwhile")
     assert name(32) in _names(vault)
-    _store(vault, name(31), b"second")
+    with stream(b"second") as content:
+        vault.store(name(31), content, file_name="database.dump", comment="known only {now}")
     _store(vault, name(30), b"first")
     assert [read(vault, name(number)) for number in (30, 31, 32)] == [b"first", b"second", b"written meanwhile"]
+    assert vault.comments([name(30), name(31)]) == {name(30): "", name(31): "known only {now}"}
 
 
 def test_dropping_prepared_archives_leaves_no_archive_or_lock(vault: Vault) -> None:

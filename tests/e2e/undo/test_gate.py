@@ -20,7 +20,7 @@ from drkit.common.findings import Severity
 from drkit.common.progress import PlainReporter
 from drkit.restore import run, undo_run
 from drkit.restore.undo_run import UndoResult
-from drkit.service.status.live_cluster import read_live_findings
+from drkit.service.status.live_cluster import read_live_cluster
 from drkit.sources.objects.gate import admission_policy, application_steps, live_steps
 from drkit.sources.objects.gate.admission_policy import read_gate
 from drkit.steps.base import StepCall
@@ -192,7 +192,7 @@ def test_status_names_the_gate_of_a_killed_undo(wiki: LiveWiki) -> None:
 
     with recording_starts(wiki) as starts:
         kill_after(wiki, "wiki/pages", steps=3)  # GitOps is paused, the gate is closed, and the pods are stopped
-        (finding,) = read_live_findings(wiki.site.config)
+        (finding,) = read_live_cluster(wiki.site.config).findings
         assert finding.message == "pods in wiki wait at the gate for volumes/wiki/pages"
         assert (finding.severity, finding.hint) == (Severity.ERROR, "drkit restore --to here --resume")
         gate_objects = [(kind, obj) for kind in GATE_KINDS for obj in wiki.plane.objects(kind.path)]
@@ -201,7 +201,7 @@ def test_status_names_the_gate_of_a_killed_undo(wiki: LiveWiki) -> None:
         resume(wiki)
 
     assert starts == [("web", "good")]
-    assert read_live_findings(wiki.site.config) == ()
+    assert read_live_cluster(wiki.site.config).findings == ()
 
 
 def application_manifests() -> dict[str, Object]:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster import lease
-from drkit.service.status.live_cluster import read_live_findings
+from drkit.service.status.live_cluster import read_live_cluster
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.live_wiki import WIKI, LiveWiki, live_wiki
 from tests.support.lab.wiki_command import SAVE, run_drkit
@@ -69,10 +69,10 @@ def test_undo_that_is_killed_in_each_step_loses_nothing(wiki: LiveWiki) -> None:
         wiki.api.patch(lease._PATH, {"spec": {"leaseDurationSeconds": 1}})  # saves the minute until it expires
 
         # The last steps run after the gate has opened, and status then has nothing to report about the cluster.
-        (command,) = [finding.hint for finding in read_live_findings(wiki.site.config)] or [RESUME]
+        (command,) = [finding.hint for finding in read_live_cluster(wiki.site.config).findings] or [RESUME]
         _, after_kill = run(wiki, command)
         assert (read_all(wiki), set(wiki.starts)) == (backed_up, {("good", "good")}), moment
-        assert read_live_findings(wiki.site.config) == (), moment
+        assert read_live_cluster(wiki.site.config).findings == (), moment
 
         first_revert, *_ = re.findall(r"to revert: (drkit undo .*)", before_kill + after_kill)
         run(wiki, first_revert)

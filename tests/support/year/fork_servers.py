@@ -6,7 +6,6 @@ Without it, imports would take most of the time.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import pkgutil
@@ -92,7 +91,7 @@ def _serve_drkit() -> None:
 
     LocalNode.attach = attach  # type: ignore[method-assign, assignment]
     borg.BORG = tuple(clients["borg"])
-    vars(hashlib)["pbkdf2_hmac"] = DerivedKeys(CLIENTS.parent)
+    borg.derive_key = DerivedKeys(CLIENTS.parent)
     serve_forever(run)
 
 

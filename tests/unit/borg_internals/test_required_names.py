@@ -86,7 +86,7 @@ def used_names() -> dict[Path, set[str]]:
                 names.add(node.name)
             if isinstance(node, nodes.SuperExpr) and node.info and node.info.fallback_to_any:
                 names.add(node.name)
-        used[file] = names - OF_PYTHON - {"_queue"}  # drkit's own method in its subclass of Borg's repository
+        used[file] = names - OF_PYTHON - {"_queue", "request"}  # drkit's own methods in a subclass of Borg's
 
     used[ROOT / "drkit/borg_internals/items.py"] |= {
         *Item.__annotations__,

@@ -29,7 +29,7 @@ def test_every_command_has_the_common_options_and_repository() -> None:
         borg_command.delete(REPOSITORY, [NAME]),
         borg_command.compact(REPOSITORY),
         borg_command.check(REPOSITORY),
-        borg_command.create_archive(REPOSITORY, NAME, file_name="f", comment="", command=["true"]),
+        borg_command.create_archive(REPOSITORY, NAME, file_name="f", command=["true"]),
     ):
         assert {"--log-json", "--lock-wait", "60", "--remote-path", "borg-1.4"} <= set(argv)
         assert any(word.startswith(REPOSITORY.url) for word in argv)
@@ -49,11 +49,8 @@ def test_sha256_is_used_only_with_processor_support(cpuinfo: str, mode: str) -> 
 
 
 def test_braces_are_escaped() -> None:
-    """Borg expands placeholders such as ``{now}`` in names and comments."""
-    argv = borg_command.create_archive(
-        REPOSITORY, "a{now}", file_name="f", comment="{hostname} {{x}}", command=["true"]
-    )
-    assert argv[argv.index("--comment") + 1] == "{{hostname}} {{{{x}}}}"
+    """Borg expands placeholders such as ``{now}`` in names."""
+    argv = borg_command.create_archive(REPOSITORY, "a{now}", file_name="f", command=["true"])
     assert f"{REPOSITORY.url}::a{{{{now}}}}" in argv
     assert borg_command.delete(REPOSITORY, ["{a}", "{b}"])[-2:] == [f"{REPOSITORY.url}::{{{{a}}}}", "{{b}}"]
 
@@ -64,7 +61,7 @@ def test_formatting_reverses_escaping(text: str) -> None:
 
 
 def test_content_command_follows_a_double_dash() -> None:
-    argv = borg_command.create_archive(REPOSITORY, NAME, file_name="f", comment="", command=["run", "--delete"])
+    argv = borg_command.create_archive(REPOSITORY, NAME, file_name="f", command=["run", "--delete"])
     assert argv[-3:] == ["--", "run", "--delete"]
 
 
