@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -30,6 +31,7 @@ from bench import (
     manifest_export,
     point_in_time,
     probes,
+    small_backup,
     volumes,
 )
 from bench.backup_tools import BORGMATIC_VERSION, ROOT, install_borgmatic, run
@@ -40,15 +42,17 @@ from drkit.common.errors import DrkitError
 
 PARTS = (
     "help",
+    "small",
     "backup",
     "restore",
     "rpo",
     "idle",
-    "points",
+    "listings",
     "console",
     "manifests",
     "apply",
     "inventory",
+    "changes",
     "volumes",
     "cluster",
     "rebuild",
@@ -83,8 +87,9 @@ class Scale:
     rounds: int
     rows: int
     """Rows in the large table of each of the two databases; 4.5 million give a dump of 0.45 GB."""
-    archives: int
-    """Archives in the vault that is listed."""
+    points: int
+    volumes: int
+    """The recovery points and the volumes of the cluster that is listed."""
     help_runs: int
     objects: ObjectCounts
     volume_files: FileCounts
@@ -103,7 +108,8 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
         return Scale(
             rounds=arguments.rounds or 1,
             rows=10_000,
-            archives=6,
+            points=2,
+            volumes=2,
             help_runs=1,
             objects=ObjectCounts(for_comparison=500, for_memory=1000),
             volume_files=FileCounts(small_files=1000, photos=5),
@@ -117,7 +123,8 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
     return Scale(
         rounds=arguments.rounds or 3,
         rows=4_500_000,
-        archives=500,
+        points=30,
+        volumes=20,
         help_runs=10,
         objects=ObjectCounts(for_comparison=5_000, for_memory=20_000),
         volume_files=FileCounts(small_files=200_000, photos=1000),
@@ -165,15 +172,19 @@ def _run_benchmarks(
 
     benchmarks: dict[str, Callable[[], None]] = {
         "help": lambda: listings.measure_help(testbed, results, scale.help_runs),
+        "small": lambda: small_backup.measure(testbed, results, scale.rounds),
         "backup": lambda: database_backup.measure(testbed, results, scale.rounds, baseline),
         "restore": restore,
         "rpo": lambda: point_in_time.measure_rpo(testbed, results, scale.kills, quick=scale.quick),
         "idle": lambda: point_in_time.measure_idle(testbed, results, quick=scale.quick),
-        "points": lambda: listings.measure(testbed, results, scale.rounds, scale.archives),
+        "listings": lambda: listings.measure(
+            testbed, results, scale.rounds, volumes=scale.volumes, points=scale.points
+        ),
         "console": lambda: console_pages.measure(testbed, results, quick=scale.quick),
         "manifests": lambda: manifest_export.measure(testbed, results, scale.rounds, *scale.objects),
         "apply": lambda: manifest_apply.measure(testbed, results, scale.rounds, *scale.objects),
         "inventory": lambda: inventory.measure(testbed, results, scale.rounds),
+        "changes": lambda: volumes.measure_changes(testbed, results, scale.rounds, scale.volume_files.small_files),
         "volumes": lambda: volumes.measure(testbed, results, scale.rounds, *scale.volume_files),
         "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds, baseline),
         "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds),
@@ -183,17 +194,21 @@ def _run_benchmarks(
 
     failed: dict[str, str] = {}
     for part in parts:
+        started = time.monotonic()
         try:
             benchmarks[part]()
         except (DrkitError, psycopg.Error, OSError, ValueError) as error:
             failed[part] = str(error)
             print(f"benchmark {part} failed: {error}", file=sys.stderr)
 
+        print(f"benchmark {part} took {time.monotonic() - started:.0f} s", flush=True)
+
     return failed
 
 
 def _collect_figures(results: Results) -> list[Figure]:
     return [
+        *small_backup.figures(results),
         *database_backup.figures(results),
         *database_restore.figures(results),
         *point_in_time.figures(results),
@@ -249,9 +264,11 @@ def main() -> int:
     scale = _choose_scale(arguments)
     started = datetime.now(UTC)
     results = Results()
-    install_borgmatic()
 
     parts = _select_parts(arguments)
+    if {"small", "backup", "restore"}.intersection(parts):
+        install_borgmatic()
+
     reads_databases = "backup" in parts or "restore" in parts
     rows = scale.rows if reads_databases else _FEW_ROWS
     print(f"creating two databases of {rows} rows", flush=True)

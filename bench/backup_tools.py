@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from bench.meter import Measurement, Pipeline, Program
-from bench.testbed import DATABASES, PASSPHRASE, SPARE, TINY, Testbed, borg
+from bench.testbed import PASSPHRASE, SPARE, TINY, Testbed, borg
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.config.sections import VaultConfig
@@ -79,7 +79,7 @@ class Drkit:
     def environment(self) -> dict[str, str]:
         """Return drkit's environment, including the secrets that its configuration refers to."""
         postgres = self.testbed.postgres
-        secrets = {f"BENCH_{name.upper()}": postgres.address(name) for name in (*DATABASES, TINY, SPARE)}
+        secrets = {f"BENCH_{name.upper()}": postgres.address(name) for name in (*self.testbed.databases, TINY, SPARE)}
         return {**self.testbed.environment(self.name), **secrets, "BENCH_PASSPHRASE": PASSPHRASE}
 
     def program(self, *arguments: str) -> Program:
@@ -94,12 +94,13 @@ class Drkit:
     def _configuration(self) -> dict[str, Any]:
         box = self.testbed.box
         ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
-        spare = {"provider": "ssh", "databases": [{"name": DATABASES[0], "dsn": {"env": f"BENCH_{SPARE.upper()}"}}]}
+        databases = self.testbed.databases
+        spare = {"provider": "ssh", "databases": [{"name": databases[0], "dsn": {"env": f"BENCH_{SPARE.upper()}"}}]}
 
         return {
             "cluster": {"name": "bench"},
             "vaults": {"databases": {"url": box.url(self.name), "passphrase": {"env": "BENCH_PASSPHRASE"}, "ssh": ssh}},
-            "databases": [{"name": name, "dsn": {"env": f"BENCH_{name.upper()}"}} for name in DATABASES],
+            "databases": [{"name": name, "dsn": {"env": f"BENCH_{name.upper()}"}} for name in databases],
             "targets": {"spare": spare},
         }
 
@@ -128,7 +129,7 @@ class Drkit:
 
     def borg_environment(self) -> dict[str, str]:
         """Return the environment for running Borg directly on drkit's repository."""
-        return _borg_environment(self.testbed, "borg-on-drkit")
+        return borg_environment(self.testbed, "borg-on-drkit")
 
 
 @dataclass
@@ -180,7 +181,7 @@ class Borgmatic:
             "ssh_command": testbed.remote_shell(),
             "encryption_passphrase": PASSPHRASE,
             "compression": self.compression,
-            "postgresql_databases": [{"name": name, **common} for name in DATABASES],
+            "postgresql_databases": [{"name": name, **common} for name in testbed.databases],
         }
 
     def backup(self) -> Measurement:
@@ -192,7 +193,7 @@ class Borgmatic:
         return self.program("restore", "--archive", "latest", "--database", database, "--original-port", port)
 
     def check(self, expected_sizes: dict[str, int]) -> None:
-        env = _borg_environment(self.testbed, self._directory)
+        env = borg_environment(self.testbed, self._directory)
         url = self.testbed.box.url(self._directory)
         newest = run([borg(), "list", "--last", "1", "--format", "{archive}", url], env)
         listing = run([borg(), "list", "--format", "{size} {path}{NL}", f"{url}::{newest}"], env)
@@ -225,14 +226,15 @@ class ShellPipeline:
     def reset(self) -> float:
         self.testbed.reset_tool(self._directory)
         argv = [borg(), "init", "--encryption", default_encryption(), self.testbed.box.url(self._directory)]
-        program = Program(argv, _borg_environment(self.testbed, self._directory))
+        program = Program(argv, borg_environment(self.testbed, self._directory))
         return self.testbed.meter.run([(program,)], self.testbed.directory).seconds
 
     def backup(self) -> Measurement:
-        return self.testbed.meter.run([self._pipeline(database) for database in DATABASES], self.testbed.directory)
+        jobs = [self._pipeline(database) for database in self.testbed.databases]
+        return self.testbed.meter.run(jobs, self.testbed.directory)
 
     def _pipeline(self, database: str) -> Pipeline:
-        env = _borg_environment(self.testbed, self._directory)
+        env = borg_environment(self.testbed, self._directory)
         archive = f"{self.testbed.box.url(self._directory)}::{database}"
 
         dump = Program([self.testbed.client("pg_dump"), "-Fc", "-Z0", database], {**env, **self.testbed.libpq()})
@@ -256,14 +258,15 @@ class DumpOnly:
     def backup(self) -> Measurement:
         env = {**self.testbed.environment("manual"), **self.testbed.libpq()}
         argv = [self.testbed.client("pg_dump"), "-Fc", "-Z0"]
-        jobs = [(Program([*argv, database], env, discard_stdout=True),) for database in DATABASES]
+        jobs = [(Program([*argv, database], env, discard_stdout=True),) for database in self.testbed.databases]
         return self.testbed.meter.run(jobs, self.testbed.directory)
 
     def check(self, expected_sizes: dict[str, int]) -> None:
         """Do nothing: no backup is stored."""
 
 
-def _borg_environment(testbed: Testbed, name: str) -> dict[str, str]:
+def borg_environment(testbed: Testbed, name: str) -> dict[str, str]:
+    """Return the environment of a plain Borg that has the home directory ``name``."""
     return {**testbed.environment(name), "BORG_PASSPHRASE": PASSPHRASE, "BORG_RSH": testbed.remote_shell()}
 
 

@@ -67,7 +67,8 @@ def measure(testbed: Testbed, results: Results, *, quick: bool) -> None:
         run(list(backup.argv), dict(backup.env))
 
     with patch.dict(os.environ, backup.env, clear=True):
-        last_run = _write_history(drkit.names, days=3 if quick else 365)
+        sources = [f"{kind}/{name}" for name in drkit.names for kind in ("database", "globals")]
+        last_run = write_history(sources, days=3 if quick else 365)
 
     requests = 1 if quick else _REQUESTS
     with _logged_in(drkit) as (origin, cookie):
@@ -93,9 +94,9 @@ def _wait_for_answer(url: str, cookie: str) -> bool:
     return is_answered(last_notices)
 
 
-def _write_history(names: Sequence[str], *, days: int) -> str:
+def write_history(names: Sequence[str], *, days: int) -> str:
     """Record the backups, verifications and drills of the past days. Return the id of the last drill."""
-    sources = tuple(f"{kind}/{name}" for name in names for kind in ("database", "globals"))
+    sources = tuple(names)
     for hours_ago in reversed(range(_HOURS_BETWEEN_BACKUPS, days * 24, _HOURS_BETWEEN_BACKUPS)):
         at = datetime.now(UTC) - timedelta(hours=hours_ago)
         is_verified = hours_ago % _HOURS_BETWEEN_VERIFICATIONS == 0

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from bench.backup_tools import Borgmatic, Drkit, DumpOnly, ShellPipeline, Tool, default_compression
 from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, TIMES, Figure, Results
-from bench.testbed import DATABASES, Testbed, dump_to_file, update_rows
+from bench.testbed import Testbed, dump_to_file, update_rows
 
 FIRST = "first run"
 UNCHANGED = "unchanged"
@@ -60,7 +60,7 @@ def dump_sizes(testbed: Testbed) -> dict[str, int]:
     """Return the size of each database's dump in bytes."""
     file = testbed.directory / "size.dump"
     try:
-        return {database: dump_to_file(testbed, database, file) for database in DATABASES}
+        return {database: dump_to_file(testbed, database, file) for database in testbed.databases}
     finally:
         file.unlink(missing_ok=True)
 

@@ -34,6 +34,8 @@ class Program:
     argv: Sequence[str]
     env: Mapping[str, str]
     discard_stdout: bool = False
+    statuses: Sequence[int] = (0,)
+    """The exit statuses that are no failure."""
 
 
 Pipeline = tuple[Program, ...]
@@ -252,7 +254,7 @@ def _run_pipeline(job: Pipeline, directory: Path) -> _PipelineResult:
             for child in children:
                 process.stop(child)
 
-        if any(statuses):
+        if any(status not in program.statuses for program, status in zip(job, statuses, strict=True)):
             stderr.seek(0)
             reason = process.tail(stderr.read().decode(errors="replace"))
             raise DrkitError(f"{_format_pipeline(job)} exited with {statuses}\n{reason}")

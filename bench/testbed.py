@@ -6,10 +6,11 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from bench.counting_proxy import CountingProxy
 from bench.meter import Meter
 from drkit.common import process
 from drkit.common.errors import DrkitError
@@ -26,6 +27,8 @@ SPARE = "spare"
 PASSPHRASE = "correct horse battery staple"  # noqa: S105 - for temporary repositories
 SETTINGS = {"autovacuum": "off"}
 """Added to the lab's settings. An autovacuum would slow down only one of the compared tools."""
+ROUND_TRIP_SECONDS = 0.03
+"""The distance of a vault in another data center."""
 
 _SCHEMA = """
 create table accounts (aid integer not null, bid integer not null, abalance integer not null, filler char(84) not null);
@@ -46,6 +49,8 @@ class Testbed:
     meter: Meter
     rows: int
     """Rows of the large table of each database."""
+    databases: tuple[str, ...] = DATABASES
+    """Those that the tools back up."""
 
     def home(self, name: str) -> Path:
         """Return a tool's home directory."""
@@ -88,6 +93,23 @@ class Testbed:
         host_key_options = f"-o UserKnownHostsFile={self.box.known_hosts} -o StrictHostKeyChecking=yes"
         return f"ssh -o BatchMode=yes -o IdentitiesOnly=yes -i {self.box.key} {host_key_options}"
 
+    def authorize(self, public_key: str) -> None:
+        """Let another key use Borg on the Storage Box."""
+        with (self.box.directory / "authorized_keys").open("a") as file:
+            file.write(f'restrict,command="{borg()} serve" {public_key.strip()}\n')
+
+    @contextmanager
+    def served_by(self, program: str) -> Iterator[None]:
+        """Give the logins during the block another program than Borg."""
+        file = self.box.directory / "authorized_keys"
+        original = file.read_text()
+
+        file.write_text(original.replace(borg(), program))
+        try:
+            yield
+        finally:
+            file.write_text(original)
+
     def execute(self, database: str, *statements: str) -> None:
         """Run statements, each in a transaction of its own."""
         with self.postgres.dsn(database).connect() as connection:
@@ -126,6 +148,17 @@ def start_testbed(rows: int, idle_timeout: float) -> Iterator[Testbed]:
         testbed = Testbed(directory, postgres, box, meter, rows)
         _create_databases(testbed)
         yield testbed
+
+
+@contextmanager
+def behind_proxy(testbed: Testbed) -> Iterator[tuple[Testbed, CountingProxy]]:
+    """Yield the testbed with a proxy in front of its Storage Box, and that proxy."""
+    box = testbed.box
+    with closing(CountingProxy(box.port)) as proxy:
+        with box.known_hosts.open("a") as known_hosts:
+            known_hosts.write(f"[127.0.0.1]:{proxy.port} {(box.directory / 'host_key.pub').read_text()}")
+
+        yield replace(testbed, box=replace(box, port=proxy.port)), proxy
 
 
 def postmaster_pid(directory: Path) -> int:
@@ -167,7 +200,7 @@ def _create_databases(testbed: Testbed) -> None:
 
 def update_rows(testbed: Testbed) -> None:
     """Change the balance and filler of a random 1 % of the rows."""
-    for database in DATABASES:
+    for database in testbed.databases:
         testbed.execute(
             database,
             f"update accounts set abalance = abalance + 1, filler = {_FILLER} where random() < 0.01",

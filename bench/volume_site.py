@@ -67,7 +67,7 @@ class VolumeSite:
         return self.directory / "known_hosts"
 
     def key(self, name: str) -> Path:
-        """Return the private key ``node``, ``volume`` or ``sftp``."""
+        """Return the private key ``node`` or ``sftp``."""
         return self.directory / f"{name}_key"
 
     def url(self, repository: str) -> str:
@@ -166,6 +166,9 @@ def open_volume_site(testbed: Testbed) -> Iterator[VolumeSite]:
         # A node gets drkit's Python and Borg only once, so that is no part of a backup's cost.
         shutil.copytree(shared_runtime().parent, site.directory / "cache" / Path(DIRECTORIES[0]).name, symlinks=True)
         site.storage.mkdir()
+        for directory in (site.directory, site.storage):
+            stack.callback(shutil.rmtree, directory)
+
         _install_keys(site)
         yield site
 
@@ -185,6 +188,6 @@ def _install_keys(site: VolumeSite) -> None:
             public_key = site.key(name).with_suffix(".pub").read_text()
             authorized_keys.write(f'command="{command}" {public_key}')
 
-    _host, _, host_key = box.known_hosts.read_text().partition(" ")
+    host_key = (box.directory / "host_key.pub").read_text()
     ports = box.port, site.to_box.port, site.to_nodes.port
     site.known_hosts.write_text("".join(f"[127.0.0.1]:{port} {host_key}" for port in ports))

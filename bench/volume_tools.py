@@ -9,7 +9,7 @@ import shutil
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -98,7 +98,7 @@ class Drkit(VolumeTool):
 
     def back_up(self) -> Program:
         # The nodes have no k3s, so other sources fail, and the status is 3.
-        return self._drkit("backup", "cluster", "--json", wrapper=("sh", "-c", '"$@" || [ $? = 3 ]', "sh"))
+        return replace(self._drkit("backup", "cluster", "--json"), statuses=(0, 3))
 
     def check_backup(self, measured: Measurement) -> None:
         sources = json.loads(measured.output)["point"]["sources"]
@@ -116,7 +116,7 @@ class Drkit(VolumeTool):
     def restore(self) -> Program:
         return self._drkit("restore", "--only", self._source, "--to", "here")
 
-    def _drkit(self, *arguments: str, wrapper: Sequence[str] = ()) -> Program:
+    def _drkit(self, *arguments: str) -> Program:
         directory = self.site.directory
         kubeconfig = {
             "current-context": "bench",
@@ -127,7 +127,7 @@ class Drkit(VolumeTool):
         (directory / "kubeconfig").write_text(json.dumps(kubeconfig))
         (directory / "drkit.yaml").write_text(json.dumps(self._configuration(), default=str))
 
-        argv = [*wrapper, str(Path(sys.executable).with_name("drkit")), *arguments]
+        argv = [str(Path(sys.executable).with_name("drkit")), *arguments]
 
         # The sources that need k3s always fail here. Waiting to retry them would be most of a backup's time.
         return self._program(argv, directory, BENCH_PASSPHRASE=PASSPHRASE, DRKIT_RETRY_SECONDS="0")

@@ -16,8 +16,8 @@ from bench.backup_tools import run
 from bench.counting_proxy import READ, SENT
 from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, SECONDS, TIMES, Figure, Results
 from bench.meter import Measurement, Program
-from bench.testbed import Testbed
-from bench.volume_site import STORED, THROUGH_DRKIT, VolumeSite, open_volume_site
+from bench.testbed import ROUND_TRIP_SECONDS, Testbed
+from bench.volume_site import STORED, VolumeSite, open_volume_site
 from bench.volume_tools import Borg, Drkit, Restic, VolumeTool, find_restic
 from drkit.common.errors import DrkitError
 
@@ -33,6 +33,7 @@ _TINY = "tiny"
 """The tiny volume shows each tool's fixed start."""
 _FILES = "files"
 _PHOTOS = "photos"
+_DISTANT = "files, distant vault"
 _THREE_NODES = "three nodes"
 _FILE_BYTES = 2_000
 _PHOTO_BYTES = 2_000_000
@@ -64,6 +65,10 @@ class Volume:
             file = self.path / self.file(number)
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(self._random_content())
+
+    def change_some_files(self) -> None:
+        """Give 0.1 % of the files new content."""
+        self.write(random.sample(range(self.files), max(1, self.files // 1000)))
 
     def _random_content(self) -> bytes:
         is_photo = self.file_bytes == _PHOTO_BYTES
@@ -107,6 +112,29 @@ def measure(testbed: Testbed, results: Results, rounds: int, files: int, photos:
             _measure_three_nodes(site, results, [volume.path for volume in on_nodes])
 
 
+def measure_changes(testbed: Testbed, results: Results, rounds: int, files: int) -> None:
+    """Compare only the everyday backup of the small files with restic's. All rounds share one first backup."""
+    with open_volume_site(testbed) as site:
+        volume = Volume(site.directory / _FILES, files, _FILE_BYTES)
+        volume.write(range(files))
+        site.place_volumes([volume.path])
+        time.sleep(_SETTLE_SECONDS)
+
+        tools = [Restic(site, volume.path), Drkit(site, volume.path)]
+        for tool in tools:
+            _record_backup(results, f"{_DISTANT}, {FIRST}", tool, *tool.create())
+
+        site.to_box.round_trip = ROUND_TRIP_SECONDS
+        for _ in range(rounds):
+            volume.change_some_files()
+            for tool in tools:
+                _record_backup(results, f"{_DISTANT}, {CHANGED}", tool)
+            tools.reverse()
+
+        for tool in tools:
+            tool.remove()
+
+
 def _record(results: Results, case: str, tool: VolumeTool, *programs: Program) -> Measurement:
     measured, moved = tool.site.measure(programs)
     results.add(case, tool.name, measured, **moved)
@@ -127,8 +155,7 @@ def _measure_backups(results: Results, volume: Volume, tools: Sequence[VolumeToo
     for tool in tools:
         _record_backup(results, f"{volume.path.name}, {UNCHANGED}", tool)
 
-    changed_files = max(1, volume.files // 1000)
-    volume.write(random.sample(range(volume.files), changed_files))
+    volume.change_some_files()
     for tool in tools:
         _record_backup(results, f"{volume.path.name}, {CHANGED}", tool)
 
@@ -179,16 +206,18 @@ def _measure_three_nodes(site: VolumeSite, results: Results, volumes: Sequence[P
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the ratios that have targets, and then each tool's own figures."""
-    summary: list[Figure] = []
+    ours = _cpu_seconds(results, _DISTANT, CHANGED, Drkit)
+    theirs = _cpu_seconds(results, _DISTANT, CHANGED, Restic)
+    summary = [_ratio(f"{_DISTANT}, {CHANGED}: CPU, drkit / restic", ours, theirs, target=1)]
+
     for volume in (_FILES, _PHOTOS):
         summary += _cpu_ratios(results, volume)
         summary += _byte_ratios(results, volume)
-        summary.append(_traffic_through_drkit(results, volume))
 
     title = "volumes on three nodes: time of drkit / Borg on one after the other"
     summary += results.ratio(_THREE_NODES, Drkit.name, Borg.name, title=title, target=0.5)
 
-    for volume in (_TINY, _FILES, _PHOTOS):
+    for volume in (_DISTANT, _TINY, _FILES, _PHOTOS):
         summary += _own_figures(results, volume)
 
     return [figure for figure in summary if figure.values]
@@ -249,12 +278,6 @@ def _byte_ratios(results: Results, volume: str) -> Iterator[Figure]:
         ours = _megabytes(results, volume, case, Drkit, quantity)
         theirs = _megabytes(results, volume, case, Borg, quantity)
         yield _ratio(f"{volume}, {case}: {quantity}, drkit / Borg", ours, theirs, target=1.2)
-
-
-def _traffic_through_drkit(results: Results, volume: str) -> Figure:
-    by_case = [_megabytes(results, volume, case, Drkit, THROUGH_DRKIT) for case in (FIRST, UNCHANGED, CHANGED, RESTORE)]
-    title = f"{volume}: between drkit and the node, most of any backup or restore"
-    return Figure(title, MEGABYTES, _by_round(max, *by_case), target=1)
 
 
 def _ratio(title: str, ours: Sequence[float], theirs: Sequence[float], target: float | None = None) -> Figure:
