@@ -130,6 +130,9 @@ class _VaultHistory:
             self._reporter.warn(f"could not list earlier recovery points to check for shrinkage: {error.message}")
             return points
 
+        if newer := catalog.build_catalog(self._cluster, [listing], self._verifier).newer_format:
+            self._reporter.warn(newer.message_with_hint)
+
         rules = self._config.vaults[self._vault.name].keep
         record_sealed_point(self._vault, self._cluster, listing, rules, self._verifier)
         return self._recorded_points()

@@ -147,7 +147,7 @@ class ClusterTopology(TypedDict, total=False):
     """The complete document. It is empty for a recovery point without a topology."""
 
     format: int
-    """The version of this document's format."""
+    """That of the recovery point, for a reader of this document alone."""
     nodes: list[RecordedNode]
     """Sorted by name. Empty if the backup had no access to the API server."""
     hosts: dict[str, MachineFacts]

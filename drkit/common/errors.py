@@ -321,8 +321,8 @@ class CannotRestoreHere(PreflightFailed):
     """
 
 
-class NewerState(PreflightFailed):
-    """A later version of drkit has written the state directory."""
+class NewerFormat(PreflightFailed):
+    """A later version of drkit has stored something. That is no damage; see ``drkit.common.formats``."""
 
     final = True
 

@@ -23,11 +23,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Literal, TypedDict
 
-from drkit.common.errors import NewerState
+from drkit.common import formats
 from drkit.common.waiting import poll
 
-STATE_VERSION = 1
-"""The format of the state directory. Raise it when an earlier drkit would misread a record, and convert the old one."""
 VERSION_FILE = "version"
 
 _WORKSPACE_NAME = re.compile(r"drkit-\d{1,9}-.+")
@@ -50,7 +48,7 @@ def state_dir() -> Path:
     """Create and return ``$XDG_STATE_HOME/drkit``, for journals and run records that must survive a reboot.
 
     Raises:
-        NewerState: see ``require_known_version``.
+        NewerFormat: see ``require_known_version``.
     """
     require_known_version()
     return _ensure_private_dir(state_path())
@@ -62,18 +60,12 @@ def state_path() -> Path:
 
 
 def require_known_version() -> None:
-    """Raise ``NewerState`` if the state directory has a later format, which this drkit must neither read nor change."""
+    """Raise ``NewerFormat`` if the state directory has a later format. This drkit must not read or change it."""
     directory = state_path()
-    try:
-        version = int((directory / VERSION_FILE).read_bytes())
-    except (OSError, ValueError):
-        return  # a damaged file is reported like any other record
 
-    if version > STATE_VERSION:
-        raise NewerState(
-            f"a newer drkit has written {directory}: its state has version {version}, expected {STATE_VERSION}",
-            "install that version again; to restore with this one, set XDG_STATE_HOME to an empty directory",
-        )
+    with suppress(OSError, ValueError):  # a damaged file is reported like any other record
+        version = int((directory / VERSION_FILE).read_bytes())
+        formats.STATE.require_known(version, str(directory))
 
 
 def cache_dir() -> Path:

@@ -4,7 +4,7 @@ Only drkit writes these files, so they are trusted. They survive a crash at any 
 
 A file in the state directory is a *record*. If one cannot be read, both classes add it to ``unreadable_records``, so
 that no caller can take it for "no problem". That does not apply to a ``disposable`` file, or to one elsewhere, such as
-in the cache. Writing a record raises ``NewerState`` if a later drkit has taken over the directory.
+in the cache. Every access to the state directory raises ``NewerFormat`` if a later drkit has taken it over.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 from types import GenericAlias
 from typing import Any, Generic, TypeVar
 
-from drkit.common import state, unreadable_records
+from drkit.common import formats, state, unreadable_records
 from drkit.common.redaction import mask_document
 from drkit.common.state import sync_directory, write_durably
 from drkit.common.values import from_document, to_document
@@ -43,6 +43,11 @@ class _TypedFile:
     def _is_record(self) -> bool:
         return not self.disposable and self.path.is_relative_to(state.state_path())
 
+    def _require_known_version(self) -> None:
+        """Check on each access, because drkit may have been upgraded since this process found the path."""
+        if self.path.is_relative_to(state.state_path()):
+            state.require_known_version()
+
     def _mark_unreadable(self) -> None:
         if self._is_record:
             unreadable_records.mark_unreadable(self.path)
@@ -55,6 +60,8 @@ class _TypedFile:
 
     @contextmanager
     def _noticing_errors(self) -> Iterator[None]:
+        self._require_known_version()
+
         try:
             yield
         except (FileNotFoundError, NotADirectoryError):
@@ -64,12 +71,13 @@ class _TypedFile:
             raise
 
     def _record_version(self) -> None:
+        self._require_known_version()
         if not self._is_record:
             return
 
         version = _version_file()
         if self.path != version.path and not version.path.exists():
-            version.write(state.STATE_VERSION)
+            version.write(formats.STATE.version)
 
 
 @dataclass(frozen=True)
@@ -79,7 +87,7 @@ class StateFile(_TypedFile, Generic[T]):
     default: T = field(kw_only=True)
 
     def read(self) -> T:
-        """Return the stored value, or the default if the file is missing, unreadable or has another format."""
+        """Return the stored value, or the default if the file is missing, unreadable or does not fit the type."""
         try:
             with self._noticing_errors():
                 value = self._load()
@@ -104,6 +112,7 @@ class StateFile(_TypedFile, Generic[T]):
 
     def remove(self) -> None:
         """Delete the file if it exists, so that ``read`` gives the default again."""
+        self._require_known_version()
         self._preserve_if_unreadable()
         self.path.unlink(missing_ok=True)
 
@@ -234,4 +243,4 @@ def list_unreadable_records() -> list[Path]:
 
 
 def _version_file() -> StateFile[int]:
-    return StateFile(state.state_dir() / state.VERSION_FILE, int, default=state.STATE_VERSION)
+    return StateFile(state.state_dir() / state.VERSION_FILE, int, default=formats.STATE.version)

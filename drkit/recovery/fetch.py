@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from drkit.cluster import host_keys
 from drkit.common import process, state
-from drkit.common.errors import DrkitError, HostKeyError, NoRepository, UsageError, VerificationFailed
+from drkit.common.errors import DrkitError, HostKeyError, NewerFormat, NoRepository, UsageError, VerificationFailed
 from drkit.common.progress import Reporter
 from drkit.common.streams import memory_file
 from drkit.config import loader
@@ -96,7 +96,8 @@ def fetch_configuration(request: FetchRequest, reporter: Reporter) -> OpenedConf
                 reporter.warn(error.message_with_hint)
 
     if not found:
-        errors[0].hint = _OTHER_PLACE_HINT if request.address is None else errors[0].hint
+        if request.address is None and not isinstance(errors[0], NewerFormat):
+            errors[0].hint = _OTHER_PLACE_HINT
         raise errors[0]
 
     for opened in found:

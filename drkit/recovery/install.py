@@ -11,7 +11,7 @@ from pathlib import Path
 
 from drkit.common import state
 from drkit.common.config_location import user_config_directory
-from drkit.common.errors import ConfigurationError, TargetNotEmpty
+from drkit.common.errors import ConfigurationError, NewerFormat, TargetNotEmpty
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
@@ -69,7 +69,7 @@ def _find_directory(setup: str, is_wanted: Callable[[KeyRecord], bool]) -> Path:
 
         try:
             record = read_record(directory / CONFIG)
-        except ConfigurationError:
+        except (ConfigurationError, NewerFormat):
             return False
         return record is not None and is_wanted(record)
 

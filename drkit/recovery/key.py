@@ -1,6 +1,6 @@
 """The recovery key as the user stores it, and the part of it that drkit keeps.
 
-The key is one line: ``NAME SECRET ADDRESS… CHECKSUM``. The secret is a private key of age (age-encryption.org/v1).
+The key is one line: ``NAME SECRET ADDRESS… v1 CHECKSUM``. The secret is a private key of age (age-encryption.org/v1).
 
 drkit keeps a ``KeyRecord``: the public key, and a *seed* that is derived from the secret. The seed gives an SSH login
 and a signing key. So drkit can publish a configuration and test that it is there, but cannot decrypt its secrets.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import json
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,7 +23,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from pydantic import Field
 
-from drkit.common import state
+from drkit.common import formats, state
 from drkit.common.errors import ConfigurationError, PreflightFailed, WrongKey
 from drkit.common.redaction import register_secret
 from drkit.common.values import Value
@@ -30,7 +31,9 @@ from drkit.config.in_pod import KEYS_DIRECTORY, RECOVERY_RECORD_KEY, own_compone
 from drkit.vault.points.signing import Signer
 
 SECRET_PREFIX = "AGE-SECRET-KEY-1"  # noqa: S105 - how every key starts
-_LINE = re.compile(r"(?P<body>(?P<setup>\S+)-[0-9a-f]{8} (?P<secret>AGE-\S+) (?P<addresses>.+)) (?P<checksum>\S+)")
+_LINE = re.compile(r"(?P<body>(?P<content>.+) v(?P<version>[1-9]\d{0,5})) (?P<checksum>\S+)")
+"""What the keys of all versions have in common."""
+_CONTENT = re.compile(r"(?P<setup>\S+)-[0-9a-f]{8} (?P<secret>AGE-\S+) (?P<addresses>.+)")
 _URL_CHARACTERS = "/:@[]"
 
 
@@ -57,6 +60,7 @@ class Address(NamedTuple):
 class KeyRecord(Value):
     """What a machine keeps of the recovery key, in a file beside ``drkit.yaml``."""
 
+    format: int = formats.RECOVERY_KEY.version
     setup: str
     """The cluster's slug when the key was made."""
     recipient: str
@@ -144,7 +148,7 @@ class RecoveryKey:
     @property
     def line(self) -> str:
         """The text that the user stores."""
-        body = " ".join([self.name, self.secret, *map(str, self.addresses)])
+        body = " ".join([self.name, self.secret, *map(str, self.addresses), f"v{formats.RECOVERY_KEY.version}"])
         return f"{body} {_short_digest(body)}"
 
     def new_record(self) -> KeyRecord:
@@ -166,11 +170,17 @@ def parse_key(text: str, origin: str) -> RecoveryKey:
 
     Raises:
         WrongKey: the text is no recovery key, is incomplete, or has a typo.
+        NewerFormat: a later drkit has made the key.
     """
-    match = _LINE.fullmatch(" ".join(text.split()))
+    line = _LINE.fullmatch(" ".join(text.split()))
+    is_intact = line is not None and _short_digest(line["body"]) == line["checksum"]
+    if line and is_intact:
+        formats.RECOVERY_KEY.require_known(int(line["version"]), "the recovery key")
+
+    match = _CONTENT.fullmatch(line["content"]) if line else None
     if match is None:
         raise WrongKey(
-            f"{origin} is not a recovery key", f"expected the entire line: NAME {SECRET_PREFIX}… ADDRESS CHECKSUM"
+            f"{origin} is not a recovery key", f"expected the entire line: NAME {SECRET_PREFIX}… ADDRESS v1 CHECKSUM"
         )
 
     secret = register_secret(match["secret"])
@@ -179,7 +189,7 @@ def parse_key(text: str, origin: str) -> RecoveryKey:
     except pyrage.IdentityError:
         raise WrongKey(f"{origin} has a typo in its second word", "compare it with the stored key") from None
 
-    if _short_digest(match["body"]) != match["checksum"]:
+    if not is_intact:
         raise WrongKey(f"{origin} has a typo in its name, an address or its end", "compare it with the stored key")
 
     return RecoveryKey(match["setup"], secret, tuple(map(Address.parse, match["addresses"].split())))
@@ -197,13 +207,16 @@ def read_record(config_file: Path) -> KeyRecord | None:
 
     Raises:
         ConfigurationError: the file cannot be read.
+        NewerFormat: a later drkit has written it.
     """
     file = record_file(config_file)
     try:
-        record = KeyRecord.model_validate_json(file.read_bytes())
+        document = json.loads(file.read_bytes())
+        formats.RECOVERY_KEY.require_known(document["format"], str(file))
+        record = KeyRecord.model_validate(document)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, KeyError, TypeError) as error:
         hint = "take it from `drkit keys open --output DIR`, or delete it and make a new recovery key: drkit init"
         raise ConfigurationError(f"{file} is unreadable or damaged", hint) from error
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from enum import Enum, auto
@@ -113,6 +114,7 @@ def publish(site: Site, record: KeyRecord, effort: Effort) -> SealedConfiguratio
         WrongKey: the recovery key was replaced, or a changed passphrase does not open its vault.
         PreflightFailed: the key leads to no configured vault, a pod has nothing to pass on, or see
             ``require_known_settings``.
+        NewerFormat: a later drkit has published the configuration. Nothing was changed.
         DrkitError: a vault cannot be reached. The others have got the configuration.
     """
 
@@ -140,6 +142,8 @@ def retire_key(site: Site, old: KeyRecord, vault: str, successor: str) -> None:
     repository = replace(site.vaults[vault].repository, url=old.vaults[vault].url)
     with open_store(vault, repository, old) as store:
         if present := store.read():
+            with suppress(VerificationFailed):
+                unseal(present, old, f"vault {vault}")  # raises for a newer format
             store.write(notice, expected=present)
 
 

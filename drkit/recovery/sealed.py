@@ -18,7 +18,6 @@ from drkit.common.values import Timestamp, Value, to_document
 from drkit.recovery.key import Address, KeyRecord, RecoveryKey
 from drkit.vault.points.signing import Verifier, decode_record, encode_record
 
-FORMAT = 1
 CONFIG = "drkit.yaml"
 KEYS = "keys"
 MAX_SEALED_BYTES = 16 * 1024**2
@@ -61,7 +60,6 @@ class BorgKey(Value):
 class SealedConfiguration(Value):
     """All that a new machine needs besides the recovery key."""
 
-    format: int = FORMAT
     number: int = 0
     """Rises with each change. Recovery points name it, which reveals a rollback."""
     published: Timestamp | None = None
@@ -107,7 +105,8 @@ def unseal(text: str, record: KeyRecord, place: str) -> SealedConfiguration:
     """Verify the result of ``seal``, which was read from ``place``.
 
     Raises:
-        VerificationFailed: the text is damaged or forged, or has another format.
+        VerificationFailed: the text is damaged or forged.
+        NewerFormat: a later drkit has sealed it.
     """
     try:
         signed = pyrage.decrypt(f"{text}\n".encode(), [pyrage.ssh.Identity.from_buffer(record.envelope.private)])
@@ -117,6 +116,4 @@ def unseal(text: str, record: KeyRecord, place: str) -> SealedConfiguration:
         message = f"the configuration at {place} is damaged or forged"
         raise VerificationFailed(message, "drkit runbook drkit-machine-lost") from error
 
-    if configuration.format != FORMAT:
-        raise VerificationFailed(f"the configuration at {place} has another format", "install a newer drkit")
     return configuration

@@ -94,8 +94,14 @@ def find_avoidable_losses(
             subject=name,
             message=f"{name} comes from {chosen_time}, because"
             f" its backup of {_time(newer)} ({newer}) is missing or unreadable",
-            hint="to get the newer backup back: drkit runbook archives-missing",
+            hint=_hint_for_unreadable(catalog),
         )
+
+
+def _hint_for_unreadable(catalog: Catalog) -> str:
+    if catalog.newer_format:
+        return catalog.newer_format.message_with_hint
+    return "to get the newer backup back: drkit runbook archives-missing"
 
 
 def is_decided(request: RestoreRequest, source: str) -> bool:

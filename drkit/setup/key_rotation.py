@@ -36,6 +36,7 @@ from drkit.vault import local_state
 from drkit.vault.borg import BorgVault, repository_from_config
 from drkit.vault.local_state import written_repositories
 from drkit.vault.points import archive_names, signing
+from drkit.vault.points.catalog import build_catalog, list_vault
 from drkit.vault.points.descriptor import linked_repositories
 from drkit.vault.site import open_site
 
@@ -158,6 +159,7 @@ def _read_progress(config: Config, names: list[str], old: str, new: str) -> dict
 
     Raises:
         WrongKey: neither passphrase opens a vault.
+        NewerFormat: a vault may have volumes that this version cannot find, which would keep the old passphrase.
     """
     is_changed_by_vault = {}
     for name in names:
@@ -170,9 +172,17 @@ def _read_progress(config: Config, names: list[str], old: str, new: str) -> dict
                 raise
             is_changed_by_vault[name] = True
         else:
+            _require_known_formats(config, _open_vault(config, name, old))
             is_changed_by_vault[name] = False
 
     return is_changed_by_vault
+
+
+def _require_known_formats(config: Config, vault: BorgVault) -> None:
+    cluster = archive_names.slug(config.cluster.name)
+    catalog = build_catalog(cluster, [list_vault(cluster, vault)], signing.load_verifier(config))
+    if catalog.newer_format:
+        raise catalog.newer_format
 
 
 def _accepts_passphrase(config: Config, name: str, passphrase: str) -> bool:

@@ -116,11 +116,6 @@ def _describe(pod: WorkloadPod, name: str) -> str:
 def find_added(backup: CommandDetails, live: CommandDetails) -> list[str]:
     """Return the live datasets that the backup neither has, nor is known to have left out."""
     known = {*backup.datasets, *backup.incomplete_datasets}
-
-    # A backup by an earlier version of drkit has only the names of its tables.
-    if not backup.datasets:
-        known.update(backup.counts, (table.partition(".")[0] for table in backup.counts))
-
     return sorted({*live.datasets, *live.incomplete_datasets} - known)
 
 

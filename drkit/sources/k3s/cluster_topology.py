@@ -32,6 +32,7 @@ from drkit.cluster.topology import (
 )
 from drkit.cluster.views.network import ServiceView
 from drkit.cluster.views.postgres import PostgresView
+from drkit.common import formats
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.common.values import to_document
@@ -58,7 +59,6 @@ from drkit.vault.points.descriptor import SourceEntry
 _log = logging.getLogger(__name__)
 
 
-FORMAT = 1
 _MAX_WORKERS = 16
 
 
@@ -107,7 +107,7 @@ class TopologySource:
         if errors and not facts and not nodes:
             raise SourceFailed("no machine is reachable: " + "; ".join(errors.values()))
 
-        topology = ClusterTopology(format=FORMAT, nodes=nodes, hosts=facts, missing=errors)
+        topology = ClusterTopology(format=formats.POINT.version, nodes=nodes, hosts=facts, missing=errors)
         if volumes := self._network_volumes(_nfs_nodes(topology)):
             topology["volumes"] = volumes
         if classes := self._storage_classes():

@@ -63,7 +63,7 @@ class ExportDetails(Details):
     """The fields that may leave the vault unencrypted."""
 
     format: int = 0
-    """The version of the archive's layout; see ``export.FORMAT``. It is 0 if the export failed without details."""
+    """That of the recovery point, for a reader of the archive alone. It is 0 if the export failed without details."""
     versions: dict[str, str] = {}
     """For example ``{"kubernetes": "v1.34.4+k3s1"}``."""
     kinds: dict[str, ExportedKind] = {}

@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
 from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
+from drkit.common import formats
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
 from drkit.common.retries import Backoff, retry
 from drkit.common.streams import widen_pipe, write_all
@@ -43,7 +44,6 @@ from drkit.sources.objects.gitops.pauses import read_pause, without_pause
 from drkit.sources.objects.gitops.reconcilers import find_reconcilers
 from drkit.sources.objects.spool import Spool, SpooledItem
 
-FORMAT: Final = 1
 OBJECTS_DIRECTORY: Final = "objects"
 RAW_DIRECTORY: Final = "raw"
 INDEX_FILE: Final = "index.json"
@@ -460,7 +460,7 @@ def build_details(
     removed_apis = sorted(errors.keys() & _find_removed_apis(complete))
 
     details = ExportDetails(
-        format=FORMAT,
+        format=formats.POINT.version,
         versions={"kubernetes": version},
         kinds={kind_directory(listing.kind): _summarize_listing(listing) for listing in complete},
         unreadable={name: error for name, error in errors.items() if name not in removed_apis},

@@ -25,7 +25,7 @@ from drkit.common import state
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryReader, EntryType, read_tar
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.export import FORMAT, INDEX_FILE, OBJECTS_DIRECTORY, RAW_DIRECTORY
+from drkit.sources.objects.export import INDEX_FILE, OBJECTS_DIRECTORY, RAW_DIRECTORY
 
 MAX_OBJECT_BYTES: Final = 64 * 1024 * 1024
 """The API server accepts 1.5 MB, which can grow several times when escaped as YAML."""
@@ -37,10 +37,8 @@ def exported_kinds(details: ExportDetails) -> dict[str, Resource]:
     """Return the kinds in an export, by directory, such as ``apps/deployments``.
 
     Raises:
-        VerificationFailed: the details are malformed or have an unsupported format.
+        VerificationFailed: the details are malformed.
     """
-    if details.format != FORMAT:
-        raise VerificationFailed(f"the manifest export has format {details.format}; this version reads {FORMAT}")
     if not details.kinds:
         raise VerificationFailed("the details of the manifest export are malformed")
 

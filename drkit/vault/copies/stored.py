@@ -19,7 +19,7 @@ from pathlib import Path
 import pyrage
 
 from drkit.common import process, state
-from drkit.common.errors import ConfigurationError, DrkitError, VerificationFailed, WrongKey
+from drkit.common.errors import ConfigurationError, DrkitError, NewerFormat, VerificationFailed, WrongKey
 from drkit.common.redaction import register_secret
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import printable
@@ -154,7 +154,7 @@ class StoredCopy:
         for version in versions:
             try:
                 return self._read_index(version, verifier, use_cache=use_cache)
-            except (VerificationFailed, WrongKey) as error:
+            except (VerificationFailed, WrongKey, NewerFormat) as error:
                 errors.append(error)
 
         return errors[0]
@@ -174,7 +174,7 @@ class StoredCopy:
         except DrkitError as error:
             raise type(error)(f"{label}: {error.message}", error.hint) from error
         except ValueError as error:
-            raise VerificationFailed(f"{label} has an unknown format") from error
+            raise VerificationFailed(f"{label} is malformed") from error
 
         if index.key != version.key:
             raise VerificationFailed(f"{label} was signed as {index.key}")

@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -24,7 +24,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from drkit.common import process, state
-from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
+from drkit.common.errors import DrkitError, NewerFormat, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.state_files import StateFile
 from drkit.config.sections import CLUSTER
 from drkit.vault.base import Archive, Vault, VaultListing
@@ -39,7 +39,7 @@ from drkit.vault.points.descriptor import (
     decode_verification,
 )
 from drkit.vault.points.model import Point, SourceInVault, fallback_message, regular_points
-from drkit.vault.points.signing import Verifier
+from drkit.vault.points.signing import Verifier, require_known_record
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ class Catalog:
 
     points: tuple[Point, ...] = ()
     problems: tuple[DrkitError, ...] = ()
-    """The errors of untrusted descriptors and unreachable vaults."""
+    """The errors of untrusted descriptors, newer formats and unreachable vaults."""
     unsealed: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each vault, the archives whose point has no descriptor there, such as those of an interrupted backup."""
     missing: tuple[Point, ...] = ()
@@ -68,6 +68,11 @@ class Catalog:
     """For each vault that may still exist but cannot be read, the locked copy that is listed in its place."""
     listings: Sequence[VaultListing] = field(default=(), compare=False, repr=False)
     """What the catalog was built from."""
+
+    @property
+    def newer_format(self) -> NewerFormat | None:
+        """The first of the problems that an upgrade of drkit solves."""
+        return next((problem for problem in self.problems if isinstance(problem, NewerFormat)), None)
 
     def find(self, point: str) -> Point:
         """Return the point for an id, the start of an id or of its random part, or ``latest``.
@@ -214,7 +219,18 @@ def build_catalog(cluster: str, listings: Iterable[VaultListing], verifier: Veri
     points = _with_shrinkage(cluster, points, listings, verifier)
     points = _with_verifications(cluster, points, listings, verifier)
 
-    return replace(catalog, points=tuple(_newest_first(points)))
+    problems = (*catalog.problems, *_find_newer_records(listings, verifier))
+    return replace(catalog, points=tuple(_newest_first(points)), problems=problems)
+
+
+def _find_newer_records(listings: Iterable[VaultListing], verifier: Verifier) -> Iterator[NewerFormat]:
+    """Yield an error for each vault with such a record. Unlike a forged one, it may be a reason to keep a point."""
+    for listing in listings:
+        try:
+            for comment in listing.comments.values():
+                require_known_record(comment, verifier)
+        except NewerFormat as error:
+            yield NewerFormat(f"vault {listing.vault}: {error.message}", error.hint)
 
 
 def archive_ids(listing: VaultListing) -> dict[str, str]:

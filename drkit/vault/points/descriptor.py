@@ -25,13 +25,13 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
+from drkit.common import formats
 from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.common.values import Timestamp, Value, to_document
 from drkit.config.sections import CLUSTER, DATABASES
 from drkit.vault.points.applications import Application
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
-FORMAT = 2
 DESCRIPTOR_FILE = "descriptor.json"
 """The file name inside the descriptor's archive."""
 MAX_DESCRIPTOR_BYTES = 64 * 1024 * 1024
@@ -234,7 +234,7 @@ class PointContents(Value):
     """The user's own words about the point."""
     configuration: int = 0
     """The number of the sealed configuration that was published before this point; 0 if that is unknown."""
-    format: int = FORMAT
+    format: int = formats.POINT.version
 
     def label(self, source: SourceEntry) -> str:
         """Return a source's name for messages, including the vault if the source is backed up to several."""
@@ -401,7 +401,8 @@ def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> 
     """Parse a full text, checking its signature and the SHA-256 from its summary.
 
     Raises:
-        VerificationFailed: the text is malformed, has another format, or was modified.
+        VerificationFailed: the text is malformed, or was modified.
+        NewerFormat: a later drkit has written it.
         WrongKey: the signing key is not trusted.
     """
     if hashlib.sha256(text).hexdigest() != expected_sha256:
@@ -440,7 +441,8 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
     """Parse and verify the summary in an archive comment.
 
     Raises:
-        VerificationFailed: the summary is malformed, has another format, or has a bad signature.
+        VerificationFailed: the summary is malformed, or has a bad signature.
+        NewerFormat: a later drkit has written it.
         WrongKey: the signing key is not trusted.
     """
     body, signature = _unpack_summary(comment)
@@ -505,7 +507,7 @@ def _pack_summary(summary: Summary, signer: Signer, *, omitted_fields: frozenset
     """Return the signed comment, or None if it is too large."""
     in_each = {"__all__": set(omitted_fields)}  # pydantic's way to exclude fields from every item of a list
     document = summary.model_dump(exclude_defaults=True, exclude={"sources": in_each, "shrinkage": in_each})
-    body = canonical_json({**document, "format": FORMAT, "key": signer.public})
+    body = canonical_json({**document, "format": formats.POINT.version, "key": signer.public})
 
     packed = base64.urlsafe_b64encode(zlib.compress(body, zlib.Z_BEST_COMPRESSION)).decode()
     comment = f"{_SUMMARY_MARKER}.{packed}.{signer.sign(body)}"
@@ -560,15 +562,8 @@ def _is_database(entry: _UnverifiedEntry) -> bool:
 def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
     name = model.__name__.lower()
 
-    # The format is checked first, because a document of another format need not fit the model.
-    stored_format = document.get("format")
-    if stored_format != FORMAT:
-        raise VerificationFailed(
-            f"a {name} has format {stored_format!r}; this version reads {FORMAT}",
-            "read it with the version that wrote it; if that is an earlier one, give this one a new repository",
-        )
-
     try:
+        formats.POINT.require_known(document.get("format"), f"a {name}")
         return model.model_validate(document)
     except ValueError as error:
         raise VerificationFailed(f"a {name} is malformed") from error

@@ -18,15 +18,16 @@ import base64
 import json
 import logging
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from drkit.common import state
+from drkit.common import formats, state
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 from drkit.common.values import Value
 from drkit.config import secrets
@@ -34,12 +35,15 @@ from drkit.config.model import Config
 
 _log = logging.getLogger(__name__)
 
+_MALFORMED = "the signed record is malformed"
 _KEY_PREFIX = "ed25519:"
 _DELEGATION_HEADER = "Delegation: "
 """In the file of a delegated key, this and the key's public form are the line before the PEM block."""
 
 RecordKind = Literal["verified", "accepted", "rollback", "wal", "image", "copy", "configuration"]
 """What a record is about. ``accepted`` is shrinkage, ``image`` is drkit's image, and ``copy`` is a copy's index."""
+_OWN_FORMATS = {"wal": formats.WAL, "copy": formats.COPY, "configuration": formats.CONFIGURATION}
+"""The other kinds of record are stored beside recovery points, and have their version."""
 
 
 class _Delegation(NamedTuple):
@@ -271,9 +275,17 @@ def _encode_public_key(key: Ed25519PublicKey) -> str:
 class _RecordEnvelope(Value):
     """The signed body of a record. It is read before the signature is checked, so a field may have any type."""
 
+    format: Any
     kind: Any
     key: Any
     record: Any
+
+
+class _UnverifiedRecord(NamedTuple):
+    marker: str
+    body: bytes
+    envelope: _RecordEnvelope
+    signature: str
 
 
 def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -> str:
@@ -281,7 +293,7 @@ def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -
 
     The body is JSON in URL-safe base64. It repeats the kind, so that the signature covers the kind too.
     """
-    envelope = _RecordEnvelope(kind=kind, key=signer.public, record=record)
+    envelope = _RecordEnvelope(format=_format_of(kind).version, kind=kind, key=signer.public, record=record)
     body = json.dumps(dict(envelope), sort_keys=True, separators=(",", ":")).encode()
 
     packed = base64.urlsafe_b64encode(body).decode()
@@ -294,15 +306,9 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
     Raises:
         VerificationFailed: the comment is malformed, is of another kind or has a bad signature.
         WrongKey: the signing key is not trusted, or is a delegated one and the record is not about WAL.
+        NewerFormat: a later drkit has written the record.
     """
-    try:
-        marker, packed, signature = comment.split(".")
-        body = base64.urlsafe_b64decode(packed)
-
-        envelope = _RecordEnvelope.model_validate(json.loads(body))
-        record = dict(envelope.record)
-    except (ValueError, TypeError, RecursionError) as error:
-        raise VerificationFailed("the signed record is malformed") from error
+    marker, body, envelope, signature = _unpack_record(comment)
 
     if kind == "wal":
         verifier.check(body, envelope.key, signature, database_kinds=set())  # every delegated key may sign WAL
@@ -312,4 +318,33 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
     if marker != f"drkit1-{kind}" or envelope.kind != kind:
         raise VerificationFailed(f"the signed record is not of the kind {kind}")
 
-    return record
+    try:
+        _format_of(kind).require_known(envelope.format, f"a record of the kind {kind}")
+        return dict(envelope.record)
+    except (ValueError, TypeError) as error:
+        raise VerificationFailed(_MALFORMED) from error
+
+
+def require_known_record(comment: str, verifier: Verifier) -> None:
+    """Raise ``NewerFormat`` if a comment is a genuine record of a later drkit. Anything else passes."""
+    with suppress(VerificationFailed, WrongKey):
+        envelope = _unpack_record(comment).envelope
+
+        # This saves checking the signature of every other record twice.
+        if isinstance(envelope.kind, str) and _format_of(envelope.kind).is_newer(envelope.format):
+            decode_record(cast("RecordKind", envelope.kind), comment, verifier)
+
+
+def _format_of(kind: str) -> formats.StoredFormat:
+    return _OWN_FORMATS.get(kind, formats.POINT)
+
+
+def _unpack_record(comment: str) -> _UnverifiedRecord:
+    try:
+        marker, packed, signature = comment.split(".")
+        body = base64.urlsafe_b64decode(packed)
+        envelope = _RecordEnvelope.model_validate(json.loads(body))
+    except (ValueError, RecursionError) as error:
+        raise VerificationFailed(_MALFORMED) from error
+
+    return _UnverifiedRecord(marker, body, envelope, signature)

@@ -57,7 +57,7 @@ class Reader:
         descriptor = document["descriptor"]
         canonical = json.dumps(descriptor, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         self._verify(document["key"], document["signature"], canonical.encode())
-        assert descriptor["format"] == 2
+        assert descriptor["format"] == 1
         return descriptor
 
     def source(self, entry: dict[str, Any]) -> bytes:

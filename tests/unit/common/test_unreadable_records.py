@@ -2,9 +2,9 @@
 
 import pytest
 
-from drkit.common import unreadable_records
-from drkit.common.errors import NewerState
-from drkit.common.state import STATE_VERSION, VERSION_FILE, cache_dir, state_dir
+from drkit.common import formats, unreadable_records
+from drkit.common.errors import NewerFormat
+from drkit.common.state import VERSION_FILE, cache_dir, state_dir
 from drkit.common.state_files import Journal, StateFile, list_unreadable_records
 
 
@@ -72,13 +72,20 @@ def test_journal_reports_damage_but_not_a_crash() -> None:
     assert (list(journal.read()), list_unreadable_records()) == (["next"], [journal.path])
 
 
-def test_running_process_stops_writing_after_an_upgrade() -> None:
-    file = StateFile(state_dir() / "a.json", int, default=0)
-    file.write(1)
+@pytest.mark.parametrize("disposable", [False, True])
+def test_running_process_leaves_the_state_alone_after_an_upgrade(disposable: bool) -> None:
+    path = state_dir() / "a.json"
+    StateFile(path, int, default=0).write(1)
     version = state_dir() / VERSION_FILE
-    assert version.read_text() == str(STATE_VERSION)
+    assert version.read_text() == str(formats.STATE.version)
 
-    version.write_text(str(STATE_VERSION + 1))
-    with pytest.raises(NewerState):
-        file.write(2)
+    file = StateFile(path, str, default="", disposable=disposable)
+    journal = Journal[str](path, str, disposable=disposable)
+    version.write_text(str(formats.STATE.version + 1))
+
+    for access in (file.read, file.remove, lambda: file.write("new"), journal.last, lambda: journal.append("new")):
+        with pytest.raises(NewerFormat):
+            access()
+
+    assert set(path.parent.iterdir()) == {path, version}
     assert file.path.read_text() == "1"

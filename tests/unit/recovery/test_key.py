@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import base64
+import hashlib
+from pathlib import Path
 
 import pyrage
 import pytest
 
-from drkit.common.errors import VerificationFailed, WrongKey
+from drkit.common.errors import NewerFormat, VerificationFailed, WrongKey
 from drkit.common.values import to_document
-from drkit.recovery.key import Address, RecoveryKey, generate_secret, parse_key
+from drkit.recovery.key import Address, RecoveryKey, generate_secret, parse_key, read_record, record_file
 from drkit.recovery.sealed import SealedConfiguration, SealedFile, encrypt_file, seal, unseal
 from drkit.vault.points.signing import encode_record
 
@@ -39,6 +41,16 @@ def test_every_typo_is_found_and_not_quoted() -> None:
             with pytest.raises(WrongKey) as raised:
                 parse_key(line[:position] + typo + line[position + 1 :], "the file")
             assert key.secret[20:30] not in raised.value.message_with_hint
+
+
+def test_newer_key_and_record_are_not_taken_for_damaged_ones(tmp_path: Path) -> None:
+    body = "words of another shape v2"
+    with pytest.raises(NewerFormat, match="format 2"):
+        parse_key(f"{body} {hashlib.sha256(body.encode()).hexdigest()[:8]}", "the file")
+
+    record_file(tmp_path / "drkit.yaml").write_text('{"format": 2}')
+    with pytest.raises(NewerFormat, match="format 2"):
+        read_record(tmp_path / "drkit.yaml")
 
 
 def test_what_drkit_keeps_decrypts_no_secret() -> None:

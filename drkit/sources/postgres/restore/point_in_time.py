@@ -183,6 +183,7 @@ class PointInTimeRecovery:
         """The sources for which the user has chosen a recovery point, or none at all."""
         self._dropped: list[_Subject] = []
         """The subjects of the next round."""
+        self._newer_format: DrkitError | None = None
         self._is_damaged = False
         """Whether the audit of the WAL archive has found damage."""
 
@@ -278,6 +279,8 @@ class PointInTimeRecovery:
         copies = [name for name, copy in self._archive.config.copies.items() if copy.wal]
         if copies and self._is_damaged and not self._request.from_vault:
             error.hint = f"the copy may have the missing WAL: --from-vault {copies[0]}\n{error.hint}"
+        if self._newer_format:
+            error.hint = f"{self._newer_format.message_with_hint}\n{error.hint}"
         return error
 
     def _choose_subjects(self) -> list[_Subject]:
@@ -291,6 +294,7 @@ class PointInTimeRecovery:
 
         self.warnings += dict.fromkeys(listing.damage.values())
         self._is_damaged = bool(listing.damage)
+        self._newer_format = listing.newer_format
 
         config = self._archive.config
         entries = {source_prefix(entry): entry for entry in config.databases}

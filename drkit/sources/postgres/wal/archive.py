@@ -17,7 +17,7 @@ import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from pathlib import Path
@@ -25,7 +25,15 @@ from typing import NamedTuple
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp, format_timestamp_ms
-from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed, WrongKey
+from drkit.common.errors import (
+    DrkitError,
+    NewerFormat,
+    NoRepository,
+    NoSuchPoint,
+    PreflightFailed,
+    VerificationFailed,
+    WrongKey,
+)
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.streams import MemoryStream
@@ -82,6 +90,8 @@ class WalListing:
     """The trusted records, oldest first."""
     untrusted: Mapping[str, str] = field(default_factory=dict)
     """The reason why each other archive is not trusted, by its name."""
+    newer_format: NewerFormat | None = None
+    """Set if a later drkit has written one of those."""
     problems: Mapping[str, ArchiveProblem] = field(default_factory=dict)
     """By archive name or ``CHAIN.TIMELINE``. Only an audit fills this, and it omits what the user has accepted."""
 
@@ -223,7 +233,7 @@ class WalArchive:
 
         accepted = self.accepted_damage.read()
         unaccepted = {name: problem for name, problem in problems.items() if problem.id not in accepted}
-        return WalListing(records=records, untrusted=listing.untrusted, problems=unaccepted)
+        return replace(listing, records=records, problems=unaccepted)
 
     def _read_comments(self) -> dict[str, str]:
         """Return the comments by archive name. Borg opens each archive for that, so they are cached by archive id."""
@@ -255,6 +265,7 @@ class WalArchive:
         verifier = signing.load_verifier(self.config)
         records = []
         untrusted = {}
+        newer_format = None
 
         for name, comment in comments.items():
             try:
@@ -262,15 +273,19 @@ class WalArchive:
                 record = ArchiveRecord.model_validate_json(zlib.decompress(base64.b64decode(payload)))
             except (VerificationFailed, WrongKey) as error:
                 untrusted[name] = error.message
-            except ValueError:
-                untrusted[name] = "its record has an unknown format"
+            except NewerFormat as error:
+                untrusted[name] = error.message_with_hint
+                newer_format = error
+            except (KeyError, TypeError, ValueError, zlib.error):
+                untrusted[name] = "its record is malformed"
             else:
                 if record.name == name:
                     records.append(record)
                 else:
                     untrusted[name] = f"its record belongs to {record.name}"
 
-        return WalListing(records=sorted(records, key=lambda record: record.created), untrusted=untrusted)
+        records.sort(key=lambda record: record.created)
+        return WalListing(records=records, untrusted=untrusted, newer_format=newer_format)
 
     def _existing_archives(self, bases: Sequence[BaseBackup]) -> set[str]:
         """Return the names of the archives in the vaults of these base backups."""

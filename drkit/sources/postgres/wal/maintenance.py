@@ -226,8 +226,11 @@ def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> d
 
     Raises:
         VerificationFailed: archives are missing or forged.
+        NewerFormat: a later drkit has stored archives, which may need any of the others.
     """
     listing = archive.audit(now)
+    if listing.newer_format:
+        raise listing.newer_format
     if damage := listing.damage:
         raise VerificationFailed(
             "\n  ".join(["the WAL archive is damaged; nothing was removed", *dict.fromkeys(damage.values())]),

@@ -20,10 +20,6 @@ def test_database_that_the_backup_left_out_was_not_added() -> None:
     assert not reason_to_keep("blog", BACKUP, LIVE)
 
 
-def test_backup_without_a_list_knows_the_databases_of_its_tables() -> None:
-    assert find_added(CommandDetails(counts={"shop.orders": 1}), LIVE) == ["blog", "closed"]
-
-
 @pytest.mark.parametrize(
     ("backup", "saved", "reason"),
     [

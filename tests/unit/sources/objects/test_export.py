@@ -333,8 +333,8 @@ def _packed(files: dict[str, bytes]) -> bytes:
     return b"".join(out)
 
 
-@pytest.mark.parametrize("details", [{}, {"format": 2}, {"format": 1}, {"format": 1, "kinds": {"a": {}}}])
-def test_unknown_details_format_is_rejected(details: dict[str, Any]) -> None:
+@pytest.mark.parametrize("details", [{}, {"format": 1}, {"format": 1, "kinds": {"a": {}}}])
+def test_malformed_details_are_rejected(details: dict[str, Any]) -> None:
     with pytest.raises(VerificationFailed):
         list(
             read_export.read_raw_objects(

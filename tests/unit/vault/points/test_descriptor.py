@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.clock import parse_timestamp
-from drkit.common.errors import BackupFailed, DrkitError, VerificationFailed, WrongKey
+from drkit.common.errors import BackupFailed, DrkitError, NewerFormat, VerificationFailed, WrongKey
 from drkit.common.values import to_document
 from drkit.vault.points.descriptor import (
     FAILED,
@@ -29,6 +29,7 @@ from drkit.vault.points.descriptor import (
     encode_summary,
     encode_verification,
 )
+from drkit.vault.points.signing import require_known_record
 from tests.support import builders
 
 SIGNER = builders.signer()
@@ -156,8 +157,17 @@ def test_unknown_format_is_rejected() -> None:
     body = {**to_document(SEALED), "format": 3}
     signature = SIGNER.sign(canonical_json(body))
     text = json.dumps({"descriptor": body, "key": SIGNER.public, "signature": signature}).encode()
-    with pytest.raises(VerificationFailed, match="format 3"):
+    with pytest.raises(NewerFormat, match="format 3"):
         decode_descriptor(text, VERIFIER, _sha256(text))
+
+
+def test_newer_record_counts_only_with_a_trusted_signature() -> None:
+    body = canonical_json({"format": 2, "kind": "verified", "key": SIGNER.public, "record": "another shape"})
+    unsigned = f"drkit1-verified.{base64.urlsafe_b64encode(body).decode()}"
+
+    require_known_record(f"{unsigned}.{SIGNER.sign(b'something else')}", VERIFIER)
+    with pytest.raises(NewerFormat):
+        require_known_record(f"{unsigned}.{SIGNER.sign(body)}", VERIFIER)
 
 
 def test_comment_is_short_and_needs_no_escaping() -> None:
@@ -208,6 +218,7 @@ def test_verification_record_is_compact_and_its_sources_are_signed() -> None:
 def test_verification_record_without_sources_covers_all() -> None:
     body = canonical_json(
         {
+            "format": 1,
             "kind": "verified",
             "key": SIGNER.public,
             "record": {"at": "2026-03-02T00:00:00Z", "level": "restored", "point": SEALED.id, "sources": None},
