@@ -86,7 +86,7 @@ def _unpack_python(prefix: Path, machine: str) -> Path:
     shutil.rmtree(prefix / "bin")
     write_file(prefix, launcher("python", command=f"{PYTHON} -E -s"))
     write_file(prefix, launcher("setpriv", command="setpriv"))
-    for program in (prefix / "libexec").iterdir():
+    for program in (prefix / "lib/programs").iterdir():
         if program.name not in {PYTHON, "setpriv"}:
             program.unlink()
 

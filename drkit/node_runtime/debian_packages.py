@@ -1,7 +1,8 @@
 """Reading Debian's packages, and unpacking them into a directory from which their programs run on any Linux.
 
-That directory is laid out like ``/usr``. Each compiled program is in ``libexec``, and a script of its name in ``bin``
-starts it with Debian's own loader and libraries. The script sets no variable, so child processes are unaffected.
+That directory is laid out like ``/usr``. Each compiled program is in ``lib/programs``, where no other program looks for
+it. A script of its name in ``bin`` starts it with Debian's own loader and libraries. The script exports no variable,
+so child processes are unaffected.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _UNUSED = r"-linux-gnu/[^/]+/|^usr/share/(man|locale|lintian)/|^usr/share/doc/(?
 _LAUNCHER = """\
 #!/bin/sh
 root=${{0%/*}}/..
-exec "$root"/lib/ld-linux-* --inhibit-cache --library-path "$root/lib" --argv0 "$0" "$root"/libexec/{command} "$@"
+exec "$root"/lib/ld-linux-* --inhibit-cache --library-path "$root/lib" --argv0 "$0" "$root"/lib/programs/{command} "$@"
 """
 
 _ELF_MAGIC = b"\x7fELF"
@@ -51,14 +52,14 @@ class PackedFile(NamedTuple):
 
 def unpack_programs(prefix: Path, packages: Sequence[str], architecture: str, suite: str = SUITE) -> None:
     """Download packages and their libraries into an empty directory. Raises as ``download_packages`` does."""
-    links = []
+    links = [PackedFile("sbin", link_target="bin")]
     for package in download_packages(packages, architecture, suite, with_libraries=True):
         for file in select_files(package, _PLACES, _UNUSED):
             if file.link_target:
                 links.append(file)
             elif file.path.startswith("bin/") and file.content.startswith(_ELF_MAGIC):
                 name = Path(file.path).name
-                write_file(prefix, file._replace(path=f"libexec/{name}"))
+                write_file(prefix, file._replace(path=f"lib/programs/{name}"))
                 write_file(prefix, launcher(name, command=name))
             else:
                 write_file(prefix, file)
@@ -71,7 +72,7 @@ def unpack_programs(prefix: Path, packages: Sequence[str], architecture: str, su
 
 
 def launcher(name: str, command: str) -> PackedFile:
-    """Return the script ``bin/NAME``. The command is a program in ``libexec``, and any fixed arguments."""
+    """Return the script ``bin/NAME``. The command is a program in ``lib/programs``, and any fixed arguments."""
     return PackedFile(f"bin/{name}", _LAUNCHER.format(command=command).encode())
 
 
