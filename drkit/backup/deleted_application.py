@@ -19,7 +19,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated, printable
 from drkit.config.model import Config
-from drkit.sources.kinds import find_kind
+from drkit.sources.kinds import find_kind, namespace_of
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.vault.points.retention import KEEP_REMOVED_SOURCES
 
@@ -42,7 +42,7 @@ def sort_losses(config: Config, shrunk: Sequence[Shrinkage], removed: Sequence[S
         shrunk: the losses of sources that the new point still has.
         removed: those of the sources that it no longer has.
     """
-    namespaces = {_namespace_of(loss.source) for loss in removed}
+    namespaces = {namespace_of(loss.source) for loss in removed}
     namespace = namespaces.pop() if len(namespaces) == 1 else ""
     if not namespace or not _is_deleted(config, namespace):
         return SortedLosses((*shrunk, *removed))
@@ -52,14 +52,6 @@ def sort_losses(config: Config, shrunk: Sequence[Shrinkage], removed: Sequence[S
     unexplained = tuple(loss for loss in shrunk if loss not in shared)
 
     return SortedLosses(unexplained, news=(_announce(namespace, removed, shared),))
-
-
-def _namespace_of(source: str) -> str:
-    if not find_kind(source).is_namespaced(source):
-        return ""
-
-    _kind, namespace, *_ = source.split("/")
-    return namespace
 
 
 def _is_deleted(config: Config, namespace: str) -> bool:

@@ -11,8 +11,8 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import join_truncated
 from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, JudgedApplication, Outcome, RehearsalRecord
-from drkit.rehearsal.restored_data import namespace_of
 from drkit.restore.report import RestoreReport
+from drkit.sources.kinds import namespace_of
 from drkit.sources.objects.gate.cluster_pods import PODS, describe_workload
 from drkit.sources.objects.ready_pods import count_ready
 from drkit.steps.base import RestorePlan

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from drkit.rehearsal.record import SYSTEM, Aspect, Check
 from drkit.restore.report import RestoreReport
-from drkit.sources.kinds import find_kind
+from drkit.sources.kinds import namespace_of
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode
@@ -40,15 +40,6 @@ def verified_sources(plan: RestorePlan, report: RestoreReport) -> tuple[str, ...
         excluded.add(MANIFESTS_SOURCE)
 
     return tuple(planned.source for planned in report.sources if planned.source not in excluded)
-
-
-def namespace_of(source: str) -> str:
-    """Return the namespace in a name such as ``volumes/shop/data``; empty for a source that has none."""
-    if not find_kind(source).is_namespaced(source):
-        return ""
-
-    _kind, namespace, *_ = source.split("/")
-    return namespace
 
 
 def _source_of(item: UnrestoredItem, plan: RestorePlan) -> str:

@@ -83,6 +83,15 @@ def kind_of(source: Source | SourceEntry) -> SourceKind[Any]:
     return find_kind(source.kind)
 
 
+def namespace_of(source: str) -> str:
+    """Return the namespace in a name such as ``volumes/shop/data``; empty for a source that has none."""
+    if not find_kind(source).is_namespaced(source):
+        return ""
+
+    _kind, namespace, *_ = source.split("/")
+    return namespace
+
+
 # Discovery and configuration
 
 

@@ -276,6 +276,11 @@ def list_items(api: KubeApi, path: str, *, selector: str = "") -> list[Object]:
     return [item for page in api.pages(path, selector=selector) for item in page["items"]]
 
 
+def list_with_kind(api: KubeApi, kind: Resource) -> list[Object]:
+    """Return the result of ``list_if_served`` with ``apiVersion`` and ``kind``, which the items of a list omit."""
+    return [{"apiVersion": kind.api_version, "kind": kind.kind, **item} for item in list_if_served(api, kind.path)]
+
+
 def list_if_served(api: KubeApi, path: str, *, selector: str = "") -> Iterator[Object]:
     """Yield the items of a list, or nothing if the resource type does not exist."""
     try:

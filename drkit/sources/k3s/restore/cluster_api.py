@@ -14,9 +14,8 @@ from drkit.cluster.kube.api import (
     KubeApi,
     Object,
     Operation,
-    Resource,
     get_if_exists,
-    list_if_served,
+    list_with_kind,
     patch_if_exists,
     perform_operation,
 )
@@ -146,7 +145,7 @@ def wait_for_nodes(api: KubeApi, names: Iterable[str], seconds: float, *, networ
 def _unready_nodes(api: KubeApi, names: Iterable[str], *, network: bool) -> list[str]:
     """Return the nodes that are not ready or, while the API server is down, the error message in their place."""
     try:
-        nodes = {node["metadata"]["name"]: node for node in _list_objects(api, stale_objects.NODES)}
+        nodes = {node["metadata"]["name"]: node for node in list_with_kind(api, stale_objects.NODES)}
     except KubeUnreachable as error:
         return [error.message]
 
@@ -168,9 +167,4 @@ def is_node_ready(node: Object | None, *, network: bool = True) -> bool:
 
 
 def _list_for_cleanup(api: KubeApi) -> ObjectsByKind:
-    return {kind: _list_objects(api, kind) for kind in stale_objects.CLEANUP_KINDS}
-
-
-def _list_objects(api: KubeApi, kind: Resource) -> list[Object]:
-    # List responses omit apiVersion and kind from their items.
-    return [{"apiVersion": kind.api_version, "kind": kind.kind, **item} for item in list_if_served(api, kind.path)]
+    return {kind: list_with_kind(api, kind) for kind in stale_objects.CLEANUP_KINDS}

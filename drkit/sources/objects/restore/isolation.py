@@ -18,7 +18,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from drkit.cluster.kube import fields, restorable
-from drkit.cluster.kube.api import KubeApi, Object, Resource, is_drkit_object, list_if_served, patch_if_exists
+from drkit.cluster.kube.api import (
+    KubeApi,
+    Object,
+    is_drkit_object,
+    list_with_kind,
+    patch_if_exists,
+)
 from drkit.cluster.kube.restorable import unbind_claim
 from drkit.cluster.views.base import api_resource
 from drkit.common.errors import KubeRefused
@@ -99,12 +105,12 @@ def filter_datastore(api: KubeApi) -> list[str]:
     Returns:
         A message for each change that was refused, as by a webhook whose pods do not run yet.
     """
-    workloads = [workload for kind in WORKLOADS for workload in _list_objects(api, kind)]
+    workloads = [workload for kind in WORKLOADS for workload in list_with_kind(api, kind)]
     rehearsal_filter = RehearsalFilter(find_backup_secrets(workloads))
 
     refusals = []
     for kind in _FILTERED_KINDS:
-        for obj in _list_objects(api, kind):
+        for obj in list_with_kind(api, kind):
             try:
                 _filter_object(api, path_of(kind, obj), obj, rehearsal_filter)
             except KubeRefused as error:
@@ -121,10 +127,6 @@ def _filter_object(api: KubeApi, path: str, obj: Object, rehearsal_filter: Rehea
         api.delete(path)
     elif changes := _spec_changes(obj):
         api.patch(path, {"spec": changes})
-
-
-def _list_objects(api: KubeApi, kind: Resource) -> list[Object]:
-    return [{"apiVersion": kind.api_version, "kind": kind.kind, **item} for item in list_if_served(api, kind.path)]
 
 
 def is_drkit_service(workload: Object) -> bool:
