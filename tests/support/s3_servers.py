@@ -128,7 +128,17 @@ def _is_writable(server: S3Server) -> bool:
 
 @pytest.fixture(scope="module")
 def seaweedfs() -> Iterator[S3Server]:
-    weed = ensure_conda_programs("weed-4.18", ["seaweedfs ==4.18"], ["weed"])["weed"]
+    with run_seaweedfs() as server:
+        yield server
+
+
+def install_seaweedfs() -> Path:
+    return ensure_conda_programs("weed-4.18", ["seaweedfs ==4.18"], ["weed"])["weed"]
+
+
+@contextmanager
+def run_seaweedfs() -> Iterator[S3Server]:
+    weed = install_seaweedfs()
     server = S3Server(free_port(), secrets.token_hex(10), secrets.token_hex(20), free_port())
     keys = {"accessKey": server.access_key, "secretKey": server.secret_key}
     identity = {"name": "owner", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}

@@ -50,13 +50,16 @@ def run_with_own_clock(directory: Path, module: str, *arguments: str) -> int:
 def advance_to(moment: datetime) -> None:
     """Let the clock jump to a time, unless that has passed."""
     seconds = math.ceil(moment.timestamp() - time.time())
+    move_clock(max(seconds, 0))
 
+
+def move_clock(seconds: int) -> None:
     with (
         _OFFSET_FILE.open("r+b") as file,
         mmap.mmap(file.fileno(), 0) as mapped,
         memoryview(mapped).cast("q") as offset,
     ):
-        offset[0] += max(seconds, 0)
+        offset[0] += seconds
 
 
 def count_jumps_as_waiting() -> None:

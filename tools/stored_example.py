@@ -1,0 +1,200 @@
+"""Add this version's example to ``tests/support/stored_examples``: ``python -m tools.stored_example``, as root.
+
+drkit's own commands make it, with Borg, PostgreSQL and an S3 server. They run in private namespaces, where this machine
+acts as a k3s server. Only the Kubernetes API is a stand-in.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+
+from drkit import __version__
+from drkit.common.progress import PlainReporter
+from drkit.common.state import write_durably
+from drkit.sources.kinds import continuous_archives
+from drkit.vault.site import open_site
+from drkit_lab.postgres import LabPostgres
+from tests.support import ROOT
+from tests.support.kube.api_server import memory_api
+from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.postgres import versions
+from tests.support.recovery_key import create_recovery_key
+from tests.support.s3_servers import S3Bucket, install_seaweedfs, run_seaweedfs
+from tests.support.site import PASSPHRASE, Site
+from tests.support.stored_examples.contents import DIRECTORY, IN_DUMP, ONLY_IN_WAL, ORIGINAL_HOME, Facts, StoredObject
+from tests.support.year.clock import run_with_own_clock
+from tests.support.year.cluster import DATA, DATABASE, PROGRAMS, RESTORED_DATABASE, Cluster
+
+_ARCHIVE = DIRECTORY / f"{__version__}.tar.gz"
+_INVOICE = "paid\n"
+_IN_NAMESPACES = "--in-namespaces"
+_NEUTRAL_ROOT = Path("/run/checkout")
+
+
+def main() -> int:
+    """Download the servers, and start this program again in namespaces without a network."""
+    if _ARCHIVE.exists():
+        print(f"{_ARCHIVE} exists; delete it only if version {__version__} was never released", file=sys.stderr)
+        return 1
+
+    versions.bin_dir()
+    install_seaweedfs()
+
+    with TemporaryDirectory() as name:
+        Path(name).chmod(0o1777)  # PostgreSQL runs as another user
+        return run_with_own_clock(Path(name), "tools.stored_example", _IN_NAMESPACES)
+
+
+def _restart_at_neutral_path() -> None:
+    """Keep the path of the developer's checkout out of the example. Borg records its command line in each archive."""
+    _NEUTRAL_ROOT.mkdir()
+    subprocess.run(["mount", "--bind", ROOT, _NEUTRAL_ROOT], check=True)
+
+    python = _NEUTRAL_ROOT / Path(sys.executable).relative_to(ROOT)
+    subprocess.run([python, "-m", "tools.stored_example"], cwd=_NEUTRAL_ROOT, check=True)
+
+
+def _make_example() -> None:
+    os.environ["PATH"] = f"{PROGRAMS}:{os.environ['PATH']}"
+
+    with (
+        versions.run_server(ORIGINAL_HOME.parent, settings={"max_slot_wal_keep_size": "1GB"}) as postgres,
+        memory_api() as api,
+        run_seaweedfs() as s3,
+    ):
+        cluster = Cluster(api, postgres, Random(0))  # noqa: S311 - sample data
+        _fill(cluster)
+
+        bucket = s3.create_bucket()
+        site = _configure(cluster, bucket)
+        facts = _use_drkit(site, bucket)
+
+        (ORIGINAL_HOME / "facts.json").write_text(json.dumps(facts, indent=2))
+        (ORIGINAL_HOME / "bucket.json").write_text(json.dumps(_read_objects(bucket), indent=2))
+
+    subprocess.run(["tar", "--create", "--gzip", "--file", _ARCHIVE, "-C", ORIGINAL_HOME, "."], check=True)
+    print(f"{_ARCHIVE.relative_to(ROOT)}: {_ARCHIVE.stat().st_size} bytes")
+
+
+def _fill(cluster: Cluster) -> None:
+    """Create little data, because encrypted backups cannot be compressed, and stay in Git for good."""
+    cluster.install("wiki")
+    volume = DATA / "storage/wiki"
+    for file in volume.iterdir():
+        file.unlink()
+    (volume / "invoice").write_text(_INVOICE)
+
+    postgres = cluster.postgres
+    _execute(postgres, DATABASE, "truncate orders", "alter table orders add primary key (id)")
+    _add_order(postgres, IN_DUMP)
+
+    # The system catalogs are most of a base backup.
+    for template in ("template0", "template1"):
+        _execute(postgres, DATABASE, f"alter database {template} is_template false", f"drop database {template}")
+    for database in ("postgres", DATABASE):
+        _execute(postgres, database, "delete from pg_description", "delete from pg_statistic")
+        _execute(postgres, database, "delete from pg_collation where oid >= 10000", "vacuum full")
+    _execute(postgres, DATABASE, "select pg_switch_wal()", "checkpoint")
+
+
+def _execute(postgres: LabPostgres, database: str, *statements: str) -> None:
+    with postgres.dsn(database).connect() as connection:
+        connection.execute("set search_path = public")
+        for statement in statements:
+            connection.execute(statement)
+
+
+def _add_order(postgres: LabPostgres, note: str) -> None:
+    with postgres.dsn(DATABASE).connect() as connection:
+        connection.execute("insert into public.orders select count(*), %s from public.orders", [note])
+
+
+def _configure(cluster: Cluster, bucket: S3Bucket) -> Site:
+    environment = {"XDG_STATE_HOME": str(ORIGINAL_HOME / "state"), "XDG_CACHE_HOME": "/run/cache"}
+    os.environ.update(environment)
+    site = Site(ORIGINAL_HOME / "config", cluster.postgres, environment, forked=True)
+
+    write_durably(site.path / "passphrase", PASSPHRASE)
+    write_durably(site.path / "live.dsn", site.postgres.address(DATABASE))
+    write_durably(site.path / "spare.dsn", site.postgres.address(RESTORED_DATABASE))
+
+    storage = ORIGINAL_HOME / "storage"
+    storage.mkdir()
+
+    settings = {
+        "cluster": {
+            "name": "shop",
+            "kubeconfig": str(kubeconfig(site.path, cluster.api.url)),
+            "servers": [{"name": "server", "address": "127.0.0.1"}],
+        },
+        "vaults": {
+            name: {"url": str(storage / name), "passphrase": {"file": "passphrase"}}
+            for name in ("cluster", "databases")
+        },
+        "databases": [{"name": DATABASE, "dsn": {"file": "live.dsn"}, "continuous": True}],
+        "copies": {"offsite": bucket.settings(site.path, wal=True, volumes=True)},
+        "targets": {"spare": {"databases": [{"name": DATABASE, "dsn": {"file": "spare.dsn"}}]}},
+    }
+    write_durably(site.config, "".join(f"{key}: {json.dumps(value)}\n" for key, value in settings.items()))
+    return site
+
+
+def _use_drkit(site: Site, bucket: S3Bucket) -> Facts:
+    key = create_recovery_key(site)
+    key.rename(ORIGINAL_HOME / key.name)
+    point = site.run("backup", "--json").json()["point"]
+
+    _add_order(site.postgres, ONLY_IN_WAL)
+    for archive in continuous_archives(open_site(site.config), PlainReporter()):
+        archive.back_up()
+
+    site.run("copy")
+
+    # These leave their records in the state directory.
+    site.run("verify", "--deep")
+    site.run("prune")
+    _execute(site.postgres, DATABASE, "create database template0 template postgres")
+    site.run("restore", "--to=spare", f"--point={point['id']}")
+
+    return Facts(
+        point=point["id"],
+        sources=sorted(source["name"] for source in point["sources"]),
+        postgresql=site.postgres.major,
+        bucket_url=bucket.url,
+        files={
+            "volumes*/invoice": _INVOICE,
+            "server-files*/**/server/token": (DATA / "server/token").read_text(),
+        },
+    )
+
+
+def _read_objects(bucket: S3Bucket) -> list[StoredObject]:
+    objects = []
+    for item in bucket.versions():
+        content = bucket.call("get_object", Key=item["Key"], VersionId=item["VersionId"])["Body"].read()
+        objects.append(
+            StoredObject(
+                key=item["Key"],
+                version=item["VersionId"],
+                modified=item["LastModified"].isoformat(),
+                base64=base64.b64encode(content).decode(),
+            )
+        )
+
+    return objects
+
+
+if __name__ == "__main__":
+    if ROOT == _NEUTRAL_ROOT:
+        _make_example()
+    elif _IN_NAMESPACES in sys.argv:
+        _restart_at_neutral_path()
+    else:
+        sys.exit(main())
