@@ -35,7 +35,6 @@ from drkit.common import state
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask, mask_document
-from drkit.common.state_files import StateFile
 from drkit.common.values import from_document, to_document
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.web.console_request import ConsoleRequest, R
@@ -210,7 +209,11 @@ def _read_stored(path: Path, declared: Any) -> _Stored:
 @lru_cache(maxsize=8)
 def _parse(path: Path, declared: Any, _file_version: object) -> Any:
     """Parse a file once for each of its versions. The last argument is only part of the cache's key."""
-    return StateFile(path, declared, default=None, disposable=True).read()
+    # A StateFile would look for the state directory, and the confined server has no home.
+    try:
+        return from_document(declared, json.loads(path.read_bytes()))
+    except (OSError, ValueError):
+        return None
 
 
 def _read_request(path: Path, classes_by_name: Mapping[str, type[ConsoleRequest[Any]]]) -> ConsoleRequest[Any] | None:
