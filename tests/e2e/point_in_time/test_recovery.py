@@ -9,6 +9,7 @@ import signal
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -401,6 +402,22 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
     points = recovery.recover()
     assert not recovery.warnings
     assert points[0].sources[0].details["fingerprint"]["tables"]["public.notes"]["rows"] == 1
+
+
+@pytest.mark.hours
+def test_recovery_downloads_the_extensions(shop: Shop, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    back_up_stream(shop.archive, shop.stream)
+    shop.sql("create extension vector", "create table embeddings as select '[1,2]'::vector")
+    archive_now(shop.archive, shop.stream)
+
+    monkeypatch.setattr(programs, "_BIN_DIR_PATTERNS", ())
+    monkeypatch.setenv("PATH", "/usr/bin")
+    monkeypatch.setenv("DRKIT_DOWNLOAD_PROGRAMS", "1")
+    monkeypatch.setenv("DRKIT_PROGRAMS_DIR", str(lab_directory / "programs"))
+    (point,) = shop.recovery().recover()
+
+    assert point.sources[0].details["fingerprint"]["tables"]["public.embeddings"]["rows"] == 1
+    assert (lab_directory / "programs/postgresql-17-with-postgis-and-pgvector").is_dir()
 
 
 @pytest.mark.hours

@@ -129,6 +129,19 @@ def ensure_server_bin_dir(major: int, extra: Iterable[Path], extensions: Collect
     return ensure_download(postgresql_download(major, extensions)) or installed
 
 
+def likely_extensions(major: int, extra: Iterable[Path]) -> list[str]:
+    """Return the extensions to download for a base backup, which does not record the ones that it uses.
+
+    Those are all that are available. But the machine's own installation gives way only where it did so for a dump.
+    """
+    installed = find_server_bin_dir(major, extra)
+    downloads = downloaded_bin_dirs(f"postgresql-{major}*")
+    if installed is None or installed in downloads:
+        return list(POSTGRESQL_EXTENSIONS)
+
+    return [name for name in POSTGRESQL_EXTENSIONS if any(_has_extension(path, major, name) for path in downloads)]
+
+
 def _has_extension(bin_dir: Path, major: int, name: str) -> bool:
     if _DEBIAN_PROGRAM.fullmatch(str(bin_dir / "postgres")):
         share = Path(f"/usr/share/postgresql/{major}")

@@ -24,6 +24,7 @@ from drkit.common.sandbox import command, docker_client
 from drkit.common.sandbox.command import Sandbox
 from drkit.common.sandbox.scratch_space import LOG, find_scratch_directory, make_directories, scratch_workspace
 from drkit.config.sections import PostgresqlConfig
+from drkit.downloads.catalog import POSTGRESQL_EXTENSIONS
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
 from drkit.sources.postgres.scratch import container
@@ -132,6 +133,9 @@ def _choose_programs(
     try:
         return programs.ensure_server_bin_dir(major, config.bin_dirs, extensions)
     except PreflightFailed as error:
+        if POSTGRESQL_EXTENSIONS.keys() & extensions:  # they may not have been built for this version
+            reporter.warn(error.message)
+            return _choose_programs(major, config, reporter, extensions=())
         if installed is None and not docker_client.engine_version():
             raise
 

@@ -361,7 +361,8 @@ def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed,
             reason = error.message.splitlines()[-1]
             reporter.warn(f"recovering without the cluster's image {server.image}: {reason}")
 
-    return stack.enter_context(start_scratch_server(server.major, config, staging, reporter, seed))
+    extensions = programs.likely_extensions(server.major, config.bin_dirs)
+    return stack.enter_context(start_scratch_server(server.major, config, staging, reporter, seed, extensions))
 
 
 def _find_login(scratch: ScratchServer, mark: WalMark) -> str:
