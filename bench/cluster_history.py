@@ -143,12 +143,21 @@ def _write_configuration(history: ClusterHistory) -> None:
         "storage_box": {"token": {"env": "BOX_TOKEN"}},
         "keep": {"daily": history.points},
     }
-    target = {"provider": "hetzner", "token": {"env": "HCLOUD_TOKEN"}, "servers": ["k3s-mgr"], "agents": [_NODE]}
+    target = {
+        "provider": "hetzner",
+        "token": {"env": "HCLOUD_TOKEN"},
+        "servers": ["k3s-mgr"],
+        "agents": [_NODE],
+        "server_type": "cx23",
+        "location": "nbg1",
+        "image": "ubuntu-24.04",
+        "ssh": {"key": box.key},
+    }
 
     settings = {
         "cluster": {"name": _NAME, "kubeconfig": kubeconfig(history.home, history.api.url)},
         "vaults": {name: {**vault, "url": history.url(name)} for name in ("cluster", "databases")},
-        "targets": {"new-cluster": {**target, "ssh": {"key": box.key}}},
+        "targets": {"new-cluster": target},
     }
     history.config_file.write_text(json.dumps(settings, default=str))
 

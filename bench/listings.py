@@ -57,7 +57,8 @@ def _is_complete(history: ClusterHistory, command: str, answer: dict[str, Any]) 
         versions = [version for item in answer["items"] for version in item["versions"]]
         return len(versions) == len(history.edited_points) and not answer["not_searched"]
 
-    return bool(answer["recovery"]["published"])
+    has_planned_rebuild = "a restore to new-cluster would need manual steps" in json.dumps(answer)  # and no refusal
+    return has_planned_rebuild and bool(answer["recovery"]["published"])
 
 
 def measure_help(testbed: Testbed, results: Results, times: int) -> None:
