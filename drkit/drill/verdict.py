@@ -46,6 +46,8 @@ REPLICATION = "synchronous replication"
 LEASE = "wait for the primary's Lease"
 RETURN = "return of the node"
 NO_API = "wait for the control plane"
+SERVICE = "wait for the primary's Service"
+"""Lasts from a promotion until the operator has put the new primary behind the Service ``-rw``."""
 PARTS = (
     DETECTION,
     ENDPOINTS,
@@ -58,6 +60,7 @@ PARTS = (
     LEASE,
     RETURN,
     NO_API,
+    SERVICE,
 )
 
 # The setting that determines how long each part takes.
@@ -72,6 +75,7 @@ _SETTINGS = {
     LEASE: "spec.primaryLease",
     RETURN: "readinessProbe",
     NO_API: "an affinity that keeps CoreDNS and applications off the only k3s server",
+    SERVICE: "tolerationSeconds in spec.affinity.tolerations",
 }
 
 _POD_SETTINGS = _SETTINGS | {DETECTION: "readinessProbe and spec.failoverDelay"}

@@ -2,8 +2,8 @@
 
 The outage of a database whose primary lost its node may look like this::
 
-    first failure                                                         first success
-    |---- detection ----|-- wait for the Lease --|-- promotion --|-- reconnection --|
+    first failure                                                                                first success
+    |-- detection --|-- wait for the Lease --|-- promotion --|-- wait for the Service --|-- reconnection --|
 
 Recovery steps run concurrently, so the outage is attributed to the last step before it ended. A cluster event marks the
 end of each step. The event counts only if it lies on the probe's *path*, the components that its requests pass through,
@@ -59,6 +59,7 @@ from drkit.drill.verdict import (
     REPLICATION,
     RESCHEDULING,
     RETURN,
+    SERVICE,
     Outage,
     OutagePart,
 )
@@ -165,6 +166,7 @@ def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHist
             PROMOTION: find_promotions(events, faults),
             REPLICATION: _waits_on_primaries(events),
             LEASE: of_kind(record.LEASE_ACQUIRED),
+            SERVICE: list(_new_primaries_in_service(events, faults)),
             NO_API: list(_returns_of_api(events, faults)),
         },
         returns=[timed for timed in events if _is_return(timed, targets, faults)],
@@ -194,6 +196,17 @@ def _was_targeted(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
     namespace, _, _ = endpoint.event.subject.partition("/")
     pod = endpoint.event.details.pod
     return endpoint.node in targets or f"{namespace}/{pod}" in targets
+
+
+def _new_primaries_in_service(events: Sequence[TimedEvent], faults: FaultHistory) -> Iterator[TimedEvent]:
+    """Yield, for each promotion, the later event in which the Service ``-rw`` got an endpoint."""
+    for promotion in find_promotions(events, faults):
+        service = f"{promotion.event.subject}-rw"
+
+        for timed in events:
+            if timed.kind == record.ENDPOINT_ADDED and timed.event.subject == service and timed.at > promotion.at:
+                yield timed
+                break
 
 
 def _waits_on_primaries(events: Iterable[TimedEvent]) -> list[TimedEvent]:
@@ -270,7 +283,7 @@ class _CauseSearch:
 
     def _candidates(self) -> Iterator[_Cause]:
         """Yield the recovery steps that may have ended the outage."""
-        for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION, LEASE):
+        for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION, LEASE, SERVICE):
             if name == PROMOTION and self.probe_kind in SQL_KINDS:
                 lag = _STATUS_LAG_SECONDS
             else:
@@ -308,7 +321,8 @@ class _CauseSearch:
     def _steps_until(self, name: str, timed: TimedEvent) -> Iterator[_Step]:
         """Yield the steps that the step ``name`` depends on, and then that step, which the event ``timed`` ended."""
         promotion: TimedEvent | None = None
-        if name == ENDPOINTS and self.probe_kind in SQL_KINDS:
+        follows_promotion = name == SERVICE or (name == ENDPOINTS and self.probe_kind in SQL_KINDS)
+        if follows_promotion:
             promotion = self._latest(PROMOTION, until=timed.at)
 
         if promotion is not None:
@@ -324,12 +338,21 @@ class _CauseSearch:
                     yield _Step(NO_API, api_return.at, api_return.description)
             yield self._detection_step(name, timed.at)
 
+        if name == ENDPOINTS and promotion is not None:
+            yield from self._service_steps(until=timed.at)
+
         if name == PROMOTION:
             lease = self._latest(LEASE, until=timed.at + _STATUS_LAG_SECONDS)
             if lease is not None:
                 yield _Step(LEASE, min(lease.at, timed.at), lease.description)
 
         yield _Step(name, timed.at, timed.description)
+
+    def _service_steps(self, until: float) -> Iterator[_Step]:
+        """Yield the wait for the primary's Service, if it ended by this time."""
+        in_service = self._latest(SERVICE, until=until)
+        if in_service is not None:
+            yield _Step(SERVICE, in_service.at, in_service.description)
 
     def _detection_step(self, name: str, until: float) -> _Step:
         """Return the detection that preceded the step ``name``. Without one, all time until then is not explained."""
@@ -355,6 +378,7 @@ class _CauseSearch:
         promotion = self._latest(PROMOTION, until=started + _SAMPLING_ERROR_SECONDS)
         if promotion is not None:
             yield from self._steps_until(PROMOTION, promotion)
+            yield from self._service_steps(until=started + _SAMPLING_ERROR_SECONDS)
 
         if promotion is not None and self._is_reconnection(PROMOTION, promotion.at, started):
             yield _Step(RECONNECTION, started, "until the first request reached the new primary")

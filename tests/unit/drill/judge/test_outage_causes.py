@@ -13,7 +13,7 @@ from drkit.drill.probes.client import RequestFailed, failure_kind
 from drkit.drill.probes.network_clients import http_failure
 from drkit.drill.probes.sql_clients import sql_failure
 from drkit.drill.resolved_scenario import DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP
-from drkit.drill.verdict import DETECTION, NO_API, OTHER, PROMOTION, RECONNECTION, REPLICATION, OutagePart
+from drkit.drill.verdict import DETECTION, NO_API, OTHER, PROMOTION, RECONNECTION, REPLICATION, SERVICE, OutagePart
 from tests.support.drill.record_builder import WORKER, RecordBuilder
 
 TIMEOUT = RequestFailed("timeout")
@@ -149,3 +149,16 @@ def test_sporadic_failures_after_a_failover_point_to_conntrack(
     drill.probe("it", HTTP, window=None, outages=failing)
     series = next(series for series in judge_record(drill.entries()).series if series.probe == "it")
     assert ("conntrack" in series.outages[0].parts[0].evidence) == is_named
+
+
+def test_wait_for_the_service_after_a_promotion_is_named() -> None:
+    """With CloudNativePG 1.30, the Service got its endpoint 4.6 s after the promotion."""
+    drill = RecordBuilder(duration=40).promotion(7, 12)
+    drill.event(16.6, record.ENDPOINT_ADDED, "postgres/main-db-rw", node="k3s-w2")
+
+    assert seconds(explain(drill, SQL_WRITE, end=17)) == [
+        (DETECTION, 7),
+        (PROMOTION, 5),
+        (SERVICE, 4.6),
+        (RECONNECTION, 0.4),
+    ]
