@@ -43,6 +43,7 @@ _RULES_BY_SCENARIO: Final = {
     "control-plane-down": "dns-one-replica dns-on-only-server server-takes-workloads",
     "one-server-down": "one-server sqlite etcd-even-members etcd-without-margin",
     "rolling-drain": "no-disruption-budget disruption-budget-impossible",
+    "rolling-reboot": "no-disruption-budget disruption-budget-impossible",
     "k3s-restarted": "patches-drifted",
 }
 PROVING_DRILLS: Final = {rule: scenario for scenario, rules in _RULES_BY_SCENARIO.items() for rule in rules.split()}

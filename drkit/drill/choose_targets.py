@@ -225,7 +225,7 @@ def _ineligibility_reason(fault: FaultSpec, node: NodeView, snapshot: ClusterSna
             return "is not a target of the load balancer"
         case "isolate-from-api" | "block-client" if node.is_server:
             return "serves the API itself"
-        case "cordon" | "drain" if node.cordoned:
+        case "cordon" | "drain" | "reboot" if node.cordoned:
             return "is already cordoned"
         case _:
             return ""

@@ -34,6 +34,7 @@ from drkit.drill.faults.kubernetes_api import Cordon, DeletePod, Drain
 from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
 from drkit.drill.faults.processes import KillProcess, RestartService
 from drkit.drill.faults.provider import Detach, PowerOff
+from drkit.drill.faults.reboot_node import Reboot
 from drkit.drill.faults.stall_node import Stall
 from drkit.drill.faults.upgrade_k3s import UpgradeK3s
 from drkit.drill.record import (
@@ -78,6 +79,7 @@ FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
     "delete-pod": DeletePod,
     "cordon": Cordon,
     "drain": Drain,
+    "reboot": Reboot,
 }
 
 

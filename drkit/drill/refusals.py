@@ -367,7 +367,7 @@ def _check_probe_routes(drill: Drill, faults: Sequence[_PlannedFault], facts: Pr
 def _check_budgets(faults: Sequence[_PlannedFault], facts: Preconditions) -> Iterator[Finding]:
     """Warn if a drain has to evict more pods than a PodDisruptionBudget allows at once."""
     for injection, assessment in faults:
-        if injection.fault != DRAIN:
+        if injection.fault not in {DRAIN, "reboot"}:
             continue
 
         for budget in facts.budgets:

@@ -220,6 +220,7 @@ FAULT_KINDS: dict[str, FaultKind] = {
     "delete-pod": FaultKind("delete a pod, which its controller then replaces", POD, DeletePodOptions),
     "cordon": FaultKind("mark the node unschedulable", NODE),
     "drain": FaultKind("cordon the node and evict its pods", NODE),
+    "reboot": FaultKind("detach and drain the node, shut it down, then start it again", NODE),
 }
 
 

@@ -10,6 +10,8 @@ from ruamel.yaml import YAML
 from drkit.common.bundled_files import bundled_dir
 
 _SECONDS_BETWEEN_TARGETS = 10
+_SECONDS_BETWEEN_REBOOTS = 60
+"""A drill is refused if it gives a machine less time to start."""
 
 
 def shorten_scenario(config: Path, name: str, fault_seconds: int, *, steady_seconds: int = 5) -> None:
@@ -26,7 +28,7 @@ def shorten_scenario(config: Path, name: str, fault_seconds: int, *, steady_seco
     for fault in scenario["faults"]:
         fault["duration"] = fault_seconds
         if fault["on"].get("which") == "each":
-            fault["after"] = _SECONDS_BETWEEN_TARGETS
+            fault["after"] = _SECONDS_BETWEEN_REBOOTS if fault["fault"] == "reboot" else _SECONDS_BETWEEN_TARGETS
 
     directory = config.with_name("chaos")
     directory.mkdir(exist_ok=True)

@@ -199,12 +199,16 @@ class Drain(Cordon):
         removed = len(self._evicted_uids - running)
         return f"{cordoned}, and {removed} pods have left it" if removed else ""
 
-    def _evictable_pods(self) -> list[PodView]:
+    def read_pods(self) -> list[PodView]:
+        """Return all pods on the node."""
         query = urlencode({"fieldSelector": f"spec.nodeName={self.target}"})
         listing = self.api.get(f"{PodView.resource.path}?{query}")
 
         pods = map(PodView.of, listing.get("items") or ())
-        return [pod for pod in pods if pod.node == self.target and pod.is_evictable and pod.name != self._own_pod]
+        return [pod for pod in pods if pod.node == self.target]
+
+    def _evictable_pods(self) -> list[PodView]:
+        return [pod for pod in self.read_pods() if pod.is_evictable and pod.name != self._own_pod]
 
     def _evict(self) -> list[str]:
         """Request all evictions and return the pods that a disruption budget protects."""

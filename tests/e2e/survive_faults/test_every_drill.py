@@ -27,6 +27,7 @@ LONGER_FAULT_SECONDS = {
     "node-isolated": 45,
     "node-isolated-from-api": 75,
     "rolling-drain": 30,
+    "rolling-reboot": 30,
     "two-failovers-in-a-row": 30,
 }
 """These scenarios expect a promotion or an eviction, which takes time."""
