@@ -93,6 +93,24 @@ spec:
               properties:
                 instances: {type: integer, default: 1}
                 type: {type: string, enum: [rw, ro], default: rw}
+                template:
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+                  properties:
+                    spec:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      properties:
+                        containers:
+                          type: array
+                          x-kubernetes-list-type: map
+                          x-kubernetes-list-map-keys: [name]
+                          items:
+                            type: object
+                            x-kubernetes-preserve-unknown-fields: true
+                            required: [name]
+                            properties:
+                              name: {type: string}
                 cluster:
                   type: object
                   required: [name]

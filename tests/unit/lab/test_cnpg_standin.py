@@ -10,6 +10,7 @@ from drkit_lab.cnpg.standin import cluster_objects, cluster_spec, instance, pool
 from drkit_lab.cnpg.standin.cluster_spec import owner_reference
 from drkit_lab.cnpg.standin.next_actions import (
     UNRECOVERABLE,
+    LabelWaits,
     LeaseWaits,
     ObservedInstances,
     ReconcileActions,
@@ -21,9 +22,10 @@ from tests.support.lab.cnpg_specs import IMAGE, OPERATOR, cluster
 
 
 def pod(role: str | None, *, ready: bool = True, image: str = IMAGE, leaving: bool = False) -> dict[str, Any]:
-    labels = {} if role is None else {"cnpg.io/instanceRole": role}
+    labels = {} if role is None else {"cnpg.io/instanceRole": role, "role": role}
+    annotations = {cluster_spec.PLACEMENT_ANNOTATION: cluster().placement}
     return {
-        "metadata": {"labels": labels, **({"deletionTimestamp": "now"} if leaving else {})},
+        "metadata": {"labels": labels, "annotations": annotations, **({"deletionTimestamp": "now"} if leaving else {})},
         "spec": {"initContainers": [{"image": OPERATOR}], "containers": [{"image": image}]},
         "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": str(ready)}]},
     }
@@ -80,7 +82,7 @@ def test_pod_on_a_lost_node_is_relabeled_and_not_replaced() -> None:
     state = ObservedInstances(
         {"main-db-1": pod("primary", leaving=True), "main-db-2": pod("primary")}, BOTH, "main-db-2", 2
     )
-    assert next_actions(state) == ReconcileActions(to_relabel=("main-db-1",))
+    assert next_actions(state) == ReconcileActions(new_roles={"main-db-1": "replica"})
 
 
 def test_instance_numbers_are_not_reused() -> None:
@@ -204,3 +206,45 @@ def test_lease_is_awaited_from_the_moment_the_primary_is_not_ready() -> None:
     assert [waits.remaining(cluster(), killed, "renewed", now) for now in (57, 72)] == [15, 0]
     assert waits.remaining(cluster(primaryLease={"leaseDurationSeconds": 3}), killed, "renewed again", 80) == 3
     assert waits.remaining(cluster(), ObservedInstances({}, BOTH, "main-db-1", 2), "renewed again", 99) is None
+
+
+def _after_loss_of_the_primary(*, evicted: bool) -> ObservedInstances:
+    lost = pod("primary", ready=False, leaving=evicted)
+    lost["status"]["conditions"].append({"type": "ContainersReady", "status": "True"})
+
+    return ObservedInstances({"main-db-1": lost, "main-db-2": pod("replica")}, BOTH, "main-db-1", 2)
+
+
+def test_pod_on_a_lost_node_delays_the_failover_and_the_service_until_it_is_evicted() -> None:
+    silent = _after_loss_of_the_primary(evicted=False)
+    evicted = _after_loss_of_the_primary(evicted=True)
+    label_waits = LabelWaits()
+
+    assert LeaseWaits().remaining(cluster(), evicted, "renewed", 0) == 13
+    assert LeaseWaits().remaining(cluster(), silent, "renewed", 0) == 15
+
+    assert label_waits.is_over(cluster(), evicted, 0)
+    assert [label_waits.is_over(cluster(), silent, now) for now in (10, 13.9, 14)] == [False, False, True]
+
+
+def test_primary_leaves_a_cordoned_node_by_switchover() -> None:
+    pods = {"main-db-1": pod("primary"), "main-db-2": pod("replica")}
+    pods["main-db-1"]["spec"]["nodeName"] = "w1"
+    pods["main-db-2"]["spec"]["nodeName"] = "w2"
+
+    def candidate(*cordoned: str) -> str | None:
+        return next_actions(ObservedInstances(pods, BOTH, "main-db-1", 2, frozenset(cordoned))).switch_to
+
+    assert candidate("w1") == "main-db-2"
+    assert candidate("w2") is None
+    assert candidate("w1", "w2") is None
+
+
+def test_new_tolerations_replace_the_replica_and_then_switch_over() -> None:
+    changed: dict[str, Any] = {"affinity": {"tolerations": [{"key": "a"}]}, "primaryUpdateMethod": "switchover"}
+    replica = pod("replica")
+    state = ObservedInstances({"main-db-1": pod("primary"), "main-db-2": replica}, BOTH, "main-db-1", 2)
+    assert next_actions(state, **changed) == ReconcileActions(to_replace=("main-db-2",))
+
+    replica["metadata"]["annotations"][cluster_spec.PLACEMENT_ANNOTATION] = cluster(**changed).placement
+    assert next_actions(state, **changed) == ReconcileActions(switch_to="main-db-2")

@@ -17,6 +17,7 @@ from .cluster_spec import (
     INSTANCE_LABEL,
     INSTANCE_ROLE_LABEL,
     LEADER_ANNOTATION,
+    PLACEMENT_ANNOTATION,
     POD_ROLE_LABEL,
     PORT,
     PRIMARY,
@@ -44,7 +45,7 @@ def build_shared_objects(spec: ClusterSpec) -> dict[str, Object]:
     core = f"/api/v1/namespaces/{spec.namespace}"
     rbac = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{spec.namespace}"
 
-    return {
+    objects = {
         f"{core}/serviceaccounts/{spec.name}": _service_account(spec),
         f"{rbac}/roles/{spec.name}": _role(spec),
         f"{rbac}/rolebindings/{spec.name}": _binding(spec),
@@ -53,6 +54,32 @@ def build_shared_objects(spec: ClusterSpec) -> dict[str, Object]:
         f"{core}/services/{spec.name}-ro": _service(spec, "ro", role=REPLICA),
         f"{core}/services/{spec.name}-r": _service(spec, "r", role=None),
     }
+
+    if spec.protects_primary:
+        budgets = f"/apis/policy/v1/namespaces/{spec.namespace}/poddisruptionbudgets"
+        objects[f"{budgets}/{spec.name}-primary"] = _primary_budget(spec)
+
+    return objects
+
+
+def _primary_budget(spec: ClusterSpec) -> Object:
+    """Return the budget that makes a drain wait for the switchover (pkg/specs/poddisruptionbudget.go)."""
+    primary = {CLUSTER_LABEL: spec.name, INSTANCE_ROLE_LABEL: PRIMARY}
+
+    return {
+        "apiVersion": "policy/v1",
+        "kind": "PodDisruptionBudget",
+        "metadata": owned_metadata(spec, f"{spec.name}-primary"),
+        "spec": {"minAvailable": 1, "selector": {"matchLabels": primary}},
+    }
+
+
+def build_switchover_request(spec: ClusterSpec, primary: str, candidate: str) -> Object:
+    """Return the ConfigMap that ``patronictl switchover`` writes. Patroni removes its annotations when it is done."""
+    metadata = owned_metadata(spec, f"{spec.name}-failover", {POD_ROLE_LABEL: "instance"})
+    metadata["annotations"] = {"leader": primary, "member": candidate}
+
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}
 
 
 def _service_account(spec: ClusterSpec) -> Object:
@@ -209,7 +236,7 @@ def build_pod(spec: ClusterSpec, number: int, operator_image: str) -> Object:
     return {
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": owned_metadata(spec, name, labels),
+        "metadata": owned_metadata(spec, name, labels) | {"annotations": {PLACEMENT_ANNOTATION: spec.placement}},
         "spec": {
             "hostname": name,
             "serviceAccountName": spec.name,

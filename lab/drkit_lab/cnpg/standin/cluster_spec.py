@@ -5,6 +5,7 @@ Fields and defaults follow https://cloudnative-pg.io/documentation/1.25/cloudnat
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,7 +15,11 @@ Object = dict[str, Any]
 CLUSTER_LABEL = "cnpg.io/cluster"
 INSTANCE_LABEL = "cnpg.io/instanceName"
 INSTANCE_ROLE_LABEL = "cnpg.io/instanceRole"
+"""Selects the pods of the Services. As in CloudNativePG, only the operator sets it."""
 OLD_ROLE_LABEL = "role"
+"""Patroni reports each instance's role in this label."""
+PLACEMENT_ANNOTATION = "cnpg.io/stand-in-affinity"
+"""The Cluster's ``affinity`` when a pod was created. The pod's own spec also has the API server's defaults."""
 POD_ROLE_LABEL = "cnpg.io/podRole"
 PRIMARY = "primary"
 REPLICA = "replica"
@@ -111,6 +116,9 @@ class ClusterSpec:
     managed_roles: Mapping[str, bool] = field(default_factory=dict)
     """The roles of ``managed.roles``, and whether each may log in. They are created once, with the cluster."""
     lease_seconds: int = PRIMARY_LEASE_SECONDS
+    updates_by_switchover: bool = False
+    protects_primary: bool = True
+    """Whether a disruption budget keeps the primary from being evicted (``enablePDB``)."""
     clone_from: Mapping[str, Any] | None = None
     """The entry of ``externalClusters`` that ``bootstrap.pg_basebackup`` names, or None if the cluster starts empty."""
 
@@ -148,6 +156,11 @@ class ClusterSpec:
     def config_map(self) -> str:
         return f"{self.name}-stand-in"
 
+    @property
+    def placement(self) -> str:
+        """The value of ``PLACEMENT_ANNOTATION`` on a pod that is up to date."""
+        return json.dumps(self.affinity, sort_keys=True)
+
     def instance_name(self, number: int) -> str:
         """Return the name shared by an instance, its pod and its volume claim."""
         return f"{self.name}-{number}"
@@ -181,6 +194,8 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
         resources=dict(spec.get("resources", {})),
         managed_roles={role["name"]: bool(role.get("login")) for role in roles if role.get("ensure") != "absent"},
         lease_seconds=spec.get("primaryLease", {}).get("leaseDurationSeconds", PRIMARY_LEASE_SECONDS),
+        updates_by_switchover=spec.get("primaryUpdateMethod") == "switchover",
+        protects_primary=spec.get("enablePDB", True),
         clone_from=_find_clone_source(spec),
     )
 
@@ -244,8 +259,7 @@ def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
             "namespace": spec.namespace,
             "labels": {CLUSTER_LABEL: spec.name, POD_ROLE_LABEL: "instance"},
             "scope_label": CLUSTER_LABEL,
-            "role_label": INSTANCE_ROLE_LABEL,
-            "tmp_role_label": OLD_ROLE_LABEL,
+            "role_label": OLD_ROLE_LABEL,
             "leader_label_value": PRIMARY,
             "follower_label_value": REPLICA,
             "use_endpoints": False,

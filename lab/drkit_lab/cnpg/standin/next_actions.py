@@ -6,11 +6,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from .cluster_spec import INSTANCE_ROLE_LABEL, PRIMARY, ClusterSpec, Object
+from .cluster_spec import (
+    INSTANCE_ROLE_LABEL,
+    OLD_ROLE_LABEL,
+    PLACEMENT_ANNOTATION,
+    PRIMARY,
+    REPLICA,
+    ClusterSpec,
+    Object,
+)
 
 HEALTHY = "Cluster in healthy state"
 SETTING_UP = "Setting up primary"
 FAILING_OVER = "Failing over"
+SWITCHING_OVER = "Switchover in progress"
 JOINING = "Creating a new replica"
 WAITING = "Waiting for the instances to become active"
 UNRECOVERABLE = "Cluster is unrecoverable and needs manual intervention"
@@ -22,6 +31,13 @@ _PATRONI_QUERY_SECONDS = 2.0
 
 The lock is removed that much earlier, so that the whole wait lasts as long as the Lease.
 """
+_STATUS_TIMEOUT_SECONDS = 2.0
+"""Each pass of CloudNativePG waits this long for a pod on a lost node, until that pod is being deleted.
+
+See ``GetStatusFromInstances`` in pkg/management/postgres/webserver/client/remote/instance.go.
+"""
+_PASSES_UNTIL_LABELED = 2
+"""After a promotion, the first pass ends with a conflict in the status, and the second labels the new primary."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +50,7 @@ class ObservedInstances:
     """The instance that holds Patroni's lock. Its pod may be dead, missing or not yet promoted."""
     last_number: int = 0
     """The highest instance number ever used."""
+    cordoned_nodes: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -46,10 +63,12 @@ class ReconcileActions:
     """Pods that have exited. They are deleted, and a later pass recreates them."""
     to_remove: tuple[str, ...] = ()
     """Surplus instances, which lose both their pod and their claim."""
-    to_relabel: tuple[str, ...] = ()
-    """Pods that are still labeled as the primary although another instance has taken over."""
+    new_roles: Mapping[str, str] = field(default_factory=dict)
+    """The role to label each pod with whose label is missing or wrong."""
     to_replace: tuple[str, ...] = ()
-    """Pods with outdated images. They are deleted, and a later pass recreates them."""
+    """Pods with outdated images or placement. They are deleted, and a later pass recreates them."""
+    switch_to: str | None = None
+    """The replica that is to take over from a working primary."""
 
 
 def is_terminating(resource: Object) -> bool:
@@ -70,15 +89,27 @@ def _has_exited(pod: Object) -> bool:
     return pod.get("status", {}).get("phase") in {"Failed", "Succeeded"}
 
 
-def _has_primary_label(pod: Object) -> bool:
+def _label(pod: Object, key: str) -> str | None:
     labels: dict[str, str] = pod["metadata"].get("labels", {})
-    return labels.get(INSTANCE_ROLE_LABEL) == PRIMARY
+    return labels.get(key)
+
+
+def _is_on_lost_node(pod: Object) -> bool:
+    """Return whether the node controller has marked a pod as not ready. A kubelet would mark its containers too."""
+    conditions = {entry["type"]: entry["status"] for entry in pod.get("status", {}).get("conditions", [])}
+    return conditions.get("Ready") == "False" and conditions.get("ContainersReady") == "True"
+
+
+def _status_wait(state: ObservedInstances) -> float:
+    """Return the seconds that a pass of CloudNativePG would wait for pods that cannot answer."""
+    silent = [pod for pod in state.pods.values() if _is_on_lost_node(pod) and not is_terminating(pod)]
+    return len(silent) * _STATUS_TIMEOUT_SECONDS
 
 
 def find_primary(state: ObservedInstances) -> str | None:
-    """Return the holder of Patroni's lock, if its pod is also labeled as the primary."""
+    """Return the holder of Patroni's lock, if it also reports that it is the primary."""
     pod = state.pods.get(state.leader or "")
-    if pod is None or not _has_primary_label(pod):
+    if pod is None or _label(pod, OLD_ROLE_LABEL) != PRIMARY:
         return None
 
     return state.leader
@@ -109,13 +140,17 @@ def plan_actions(spec: ClusterSpec, state: ObservedInstances, operator_image: st
         new_claims.append(number)
         new_pods.append(number)
 
+    outdated = _next_outdated_pod(spec, state, operator_image)
+    switch_to = _switchover_candidate(spec, state, outdated)
+
     return ReconcileActions(
         new_claims=tuple(new_claims),
         new_pods=tuple(new_pods),
         failed_pods=exited,
         to_remove=_surplus_instances(spec, state, claims),
-        to_relabel=_mislabeled_pods(state),
-        to_replace=_next_outdated_pod(spec, state, operator_image),
+        new_roles=_new_roles(state),
+        to_replace=() if switch_to else outdated,
+        switch_to=switch_to,
     )
 
 
@@ -148,14 +183,14 @@ def _surplus_instances(spec: ClusterSpec, state: ObservedInstances, claims: Mapp
 
 
 def _next_outdated_pod(spec: ClusterSpec, state: ObservedInstances, operator_image: str) -> tuple[str, ...]:
-    """Return the next pod to recreate after an image change: one at a time, the primary last."""
+    """Return the next pod to recreate after a change of the spec: one at a time, the primary last."""
     primary = find_primary(state)
     if primary is None or len(state.pods) < spec.instances:
         return ()
     if not all(is_ready(pod) for pod in state.pods.values()):
         return ()
 
-    outdated = [name for name, pod in state.pods.items() if _images(pod) != (operator_image, spec.image)]
+    outdated = [name for name, pod in state.pods.items() if not _is_up_to_date(pod, spec, operator_image)]
     if not outdated:
         return ()
 
@@ -165,18 +200,43 @@ def _next_outdated_pod(spec: ClusterSpec, state: ObservedInstances, operator_ima
     return (primary,)
 
 
-def _images(pod: Object) -> tuple[str, ...]:
+def _is_up_to_date(pod: Object, spec: ClusterSpec, operator_image: str) -> bool:
     containers = (*pod["spec"].get("initContainers", []), *pod["spec"]["containers"])
-    return tuple(container["image"] for container in containers)
+    images = tuple(container["image"] for container in containers)
+    placement: str | None = pod["metadata"].get("annotations", {}).get(PLACEMENT_ANNOTATION)
+
+    return images == (operator_image, spec.image) and placement == spec.placement
 
 
-def _mislabeled_pods(state: ObservedInstances) -> tuple[str, ...]:
-    """Return the pods with a stale primary label. A pod on a failed node cannot relabel itself."""
+def _switchover_candidate(spec: ClusterSpec, state: ObservedInstances, outdated: tuple[str, ...]) -> str | None:
+    """Return the replica to switch to, if the primary's node is cordoned or its pod is to be updated that way."""
+    primary = find_primary(state)
+    ready = sorted(name for name, pod in state.pods.items() if is_ready(pod))
+    if primary is None or len(ready) < spec.instances:
+        return None
+
+    cordoned = {name for name in ready if state.pods[name]["spec"].get("nodeName") in state.cordoned_nodes}
+    needs_update = spec.updates_by_switchover and primary in outdated
+    if primary not in cordoned and not needs_update:
+        return None
+
+    return next((name for name in ready if name != primary and name not in cordoned), None)
+
+
+def _new_roles(state: ObservedInstances) -> dict[str, str]:
+    """Return the changes of role labels. A pod on a lost node still reports its old role, so the lock decides."""
     primary = find_primary(state)
     if primary is None:
-        return ()
+        return {}
 
-    return tuple(name for name, pod in state.pods.items() if name != primary and _has_primary_label(pod))
+    changes = {}
+    for name, pod in state.pods.items():
+        role = PRIMARY if name == primary else REPLICA
+        has_started = _label(pod, OLD_ROLE_LABEL) is not None
+        if has_started and _label(pod, INSTANCE_ROLE_LABEL) != role:
+            changes[name] = role
+
+    return changes
 
 
 def build_status(spec: ClusterSpec, state: ObservedInstances, previous: Object) -> Object:
@@ -247,7 +307,7 @@ class LeaseWaits:
 
         wait = self._waits.get(spec.uid)
         if wait is None or wait.renewed != renewed:
-            wait = _Wait(renewed, started_at=now)
+            wait = _Wait(renewed, started_at=now + _status_wait(state))
             self._waits[spec.uid] = wait
 
         remove_at = wait.started_at + spec.lease_seconds
@@ -255,3 +315,20 @@ class LeaseWaits:
             remove_at -= _PATRONI_QUERY_SECONDS
 
         return remove_at - now
+
+
+class LabelWaits:
+    """Delays the label that puts a new primary behind the Service, for as long as CloudNativePG's passes would take."""
+
+    def __init__(self) -> None:
+        self._due: dict[str, float] = {}
+        """When to change the labels, in monotonic seconds, by the Cluster's uid."""
+
+    def is_over(self, spec: ClusterSpec, state: ObservedInstances, now: float) -> bool:
+        """Return whether pods that need a new role can be labeled now. The first call starts the wait."""
+        due = self._due.setdefault(spec.uid, now + _PASSES_UNTIL_LABELED * _status_wait(state))
+        if now < due:
+            return False
+
+        del self._due[spec.uid]
+        return True

@@ -23,14 +23,13 @@ from .cluster_spec import (
     OLD_ROLE_LABEL,
     POD_ROLE_LABEL,
     POOLER_USER,
-    REPLICA,
     REPLICATION_USER,
     ClusterSpec,
     Object,
     owner_reference,
     parse_cluster,
 )
-from .next_actions import ObservedInstances, is_terminating
+from .next_actions import ObservedInstances, ReconcileActions, is_terminating
 from .operator_client import LeaderElection, OperatorApiError, OperatorClient
 
 _GROUP = f"/apis/{API_VERSION}"
@@ -77,6 +76,7 @@ class Reconciler:
         self._kube = kube
         self._image = image
         self._lease_waits = next_actions.LeaseWaits()
+        self._label_waits = next_actions.LabelWaits()
         self.pause = _POLL_SECONDS
         """The seconds until the next pass is due."""
         self._applied: dict[str, _AppliedObject] = {}
@@ -118,13 +118,20 @@ class Reconciler:
         lock_config_map = self._kube.get(_lock_path(spec)) or {}
         lock = lock_config_map.get("metadata", {}).get("annotations", {})
         state = self._observe(spec, previous_status, lock.get(LEADER_ANNOTATION))
-        self._apply_actions(spec, state)
+        plan = next_actions.plan_actions(spec, state, self._image)
+        self._apply_actions(spec, plan)
+        self._label_roles(spec, state, plan)
 
         status = next_actions.build_status(spec, state, previous_status)
         is_failing_over = self._expire_lock(spec, state, lock_config_map)
         if is_failing_over:
             status |= {"targetPrimary": "pending", "phase": next_actions.FAILING_OVER}
-        if status["phase"] == next_actions.FAILING_OVER and status["readyInstances"]:
+        elif state.leader and plan.switch_to:
+            self._request_switchover(spec, state.leader, plan.switch_to)
+            status |= {"targetPrimary": plan.switch_to, "phase": next_actions.SWITCHING_OVER}
+
+        changes_primary = status["phase"] in {next_actions.FAILING_OVER, next_actions.SWITCHING_OVER}
+        if changes_primary and status["readyInstances"]:
             self.pause = _FAILOVER_POLL_SECONDS
 
         pooler_secrets = [spec.pooler_secret] if has_integrated_pooler else []
@@ -268,17 +275,18 @@ class Reconciler:
         pods = {pod["metadata"]["name"]: pod for pod in self._list(spec, "pods", pod_role="instance")}
         claims = {claim["metadata"]["name"]: claim for claim in self._list(spec, "persistentvolumeclaims")}
         numbers = [spec.instance_number(name) for name in (*claims, *pods)]
+        cordoned = self._kube.list("/api/v1/nodes?fieldSelector=spec.unschedulable%3Dtrue")
 
         return ObservedInstances(
             pods=pods,
             claims=claims,
             leader=leader,
             last_number=max([previous_status.get("latestGeneratedNode", 0), *numbers]),
+            cordoned_nodes=frozenset(node["metadata"]["name"] for node in cordoned),
         )
 
-    def _apply_actions(self, spec: ClusterSpec, state: ObservedInstances) -> None:
+    def _apply_actions(self, spec: ClusterSpec, plan: ReconcileActions) -> None:
         core = f"/api/v1/namespaces/{spec.namespace}"
-        plan = next_actions.plan_actions(spec, state, self._image)
 
         for name in plan.failed_pods:
             log_line(f"{spec.name}: removing exited pod {name}")
@@ -296,13 +304,26 @@ class Reconciler:
             self._kube.create(f"{core}/pods", cluster_objects.build_pod(spec, number, self._image))
 
         for name in plan.to_replace:
-            log_line(f"{spec.name}: replacing the pod {name}, whose images have changed")
+            log_line(f"{spec.name}: replacing the pod {name}, whose spec has changed")
             self._kube.delete(f"{core}/pods/{name}")
 
-        for name in plan.to_relabel:
-            log_line(f"{spec.name}: {name} is a replica; the primary is {state.leader}")
-            labels = {INSTANCE_ROLE_LABEL: REPLICA, OLD_ROLE_LABEL: REPLICA}
-            self._kube.patch(f"{core}/pods/{name}", {"metadata": {"labels": labels}})
+    def _label_roles(self, spec: ClusterSpec, state: ObservedInstances, plan: ReconcileActions) -> None:
+        if not plan.new_roles:
+            return
+        if not self._label_waits.is_over(spec, state, time.monotonic()):
+            self.pause = _FAILOVER_POLL_SECONDS
+            return
+
+        # Replicas come first, so that the Service never has two primaries.
+        for name in sorted(plan.new_roles, key=lambda name: name == state.leader):
+            role = plan.new_roles[name]
+            log_line(f"{spec.name}: {name} is a {role}")
+            labels = {INSTANCE_ROLE_LABEL: role, OLD_ROLE_LABEL: role}
+            self._kube.patch(f"/api/v1/namespaces/{spec.namespace}/pods/{name}", {"metadata": {"labels": labels}})
+
+    def _request_switchover(self, spec: ClusterSpec, primary: str, candidate: str) -> None:
+        request = cluster_objects.build_switchover_request(spec, primary, candidate)
+        self._kube.apply(f"/api/v1/namespaces/{spec.namespace}/configmaps/{request['metadata']['name']}", request)
 
     def _log_if_changed(self, topic: str, text: str) -> None:
         """Log a text unless it repeats the topic's last one. An empty text only makes the topic forget that one."""
