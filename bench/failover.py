@@ -28,7 +28,7 @@ from drkit_lab.short_scenarios import shorten_scenario
 RESULT = "bench/results/failover.json"
 _LAB = ("--name", "failover")
 _STATE = ROOT / "build/failover"
-_SHORT_FAULT_SECONDS = 40
+_SHORT_FAULT_SECONDS = 25
 _LONG_FAULT_SECONDS = 90
 """How long a node is without power. Only a failover with the default settings needs the long fault."""
 
@@ -104,13 +104,11 @@ def result_lines(report: FailoverReport) -> Iterator[str]:
 
 
 def publish(report: FailoverReport, root: Path) -> None:
-    """Write the figures, the picture, and the marked parts of the two pages that show them."""
+    """Write the figures, the picture, and the marked part of the page that shows them."""
     (root / RESULT).write_text(json.dumps(to_document(report), indent=1) + "\n")
     (root / "docs/images/failover.svg").write_text(render_picture(report))
 
-    picture = "[![Outages in the lab before and after hardening](docs/images/failover.svg)](docs/drill-results.md)"
     _replace_marked_part(root / "docs/drill-results.md", "\n".join(result_lines(report)))
-    _replace_marked_part(root / "README.md", picture)
 
 
 def _replace_marked_part(page: Path, text: str) -> None:

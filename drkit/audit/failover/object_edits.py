@@ -100,14 +100,14 @@ class ObjectEdit:
 
 
 def plan_edits(api: KubeApi, tunings: Iterable[Tuning]) -> Iterator[ObjectEdit]:
-    """Yield one edit for each object, so that its pods are replaced only once."""
-    by_path: dict[str, list[Tuning]] = defaultdict(list)
+    """Yield one edit for each object, so that its pods are replaced only once. Rollout settings get their own."""
+    groups: dict[tuple[str, bool], list[Tuning]] = defaultdict(list)
     for tuning in tunings:
         path = tuning.target.resource.object_path(*tuning.target.ref)
-        by_path[path].append(tuning)
+        groups[path, tuning.governs_rollout].append(tuning)
 
-    for path, tunings_of_object in by_path.items():
-        yield _plan_edit(api, path, tunings_of_object)
+    for (path, _), group in groups.items():
+        yield _plan_edit(api, path, group)
 
 
 def _plan_edit(api: KubeApi, path: str, tunings: list[Tuning]) -> ObjectEdit:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from drkit.audit.failover.profiles import FailoverProfile, SettingChange
-from drkit.audit.node_loss_timing import eviction_delay
+from drkit.audit.node_loss_timing import UNREACHABLE_TAINT, eviction_delay
 from drkit.audit.rules.failure_timing import short_tolerations
 from drkit.audit.rules.postgres_availability import is_operator
 from drkit.audit.rules.redundancy import agent_only_affinity
@@ -31,19 +31,28 @@ from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView, PostgresView
 from drkit.cluster.views.workloads import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView
 from drkit.common.values import Ref
 from drkit.config.time_formats import try_parse_duration
-from drkit.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING
+from drkit.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING, SERVICE
 
 _log = logging.getLogger(__name__)
 
 _HOSTNAME_LABEL = "kubernetes.io/hostname"
 _PROBE_PERIOD_SECONDS = 5
 _PROBE_FAILURES = 2
+_MIN_NODES = 2
 _MIN_DOMAINS_SINCE = (1, 27, 0)
 """The oldest Kubernetes that gets a spread constraint, because the constraint needs ``minDomains``."""
 _DEFAULT_LEADER_LEASE_SECONDS = 15
 
+_DRAIN = "the outage of a drain"
+_SMART_SHUTDOWN_SECONDS = 5
+_STOP_DELAY_SECONDS = 3
+"""How long an evicted pod keeps serving, while every node removes it from the Services."""
+_SLEEP_ACTION_SINCE = (1, 30, 0)
+"""The oldest Kubernetes whose kubelet can delay a container's stop without a program in the image."""
+_DEFAULT_TERMINATION_SECONDS = 30
 
-@dataclass(frozen=True)
+
+@dataclass(frozen=True, kw_only=True)
 class Tuning:
     """New values for fields of one object's ``spec``. The three texts are for the plan that the user reads.
 
@@ -51,6 +60,8 @@ class Tuning:
         change: such as ``2 replicas``.
         shortens: the part of an outage that becomes shorter, such as ``RESCHEDULING``.
         price: the drawback.
+        governs_rollout: these fields decide how the object's other changes replace its pods. They are applied in a
+            step of their own, before the others, and so are reverted after them.
     """
 
     target: ObjectView
@@ -58,6 +69,7 @@ class Tuning:
     change: str
     shortens: str
     price: str
+    governs_rollout: bool = False
 
     @property
     def line(self) -> SettingChange:
@@ -78,19 +90,23 @@ def tune_objects(
             # Its tolerations and probes stay as they are, because k3s would reset them at every start.
             yield from _place_dns(snapshot, workload)
             yield from _keep_redundant(snapshot, workload, min_replicas=2)
+            yield from _serve_until_removed(snapshot, workload)
         elif workload.is_ingress or workload in backends:
             yield from _keep_redundant(snapshot, workload, min_replicas=2 if workload.is_ingress else 1)
             yield from _evict_sooner(snapshot, workload, profile)
             yield from _probe_sooner(workload)
+            yield from _serve_until_removed(snapshot, workload)
 
     replicated_databases = [database for database in snapshot.postgres if database.instances > 1]
     for database in replicated_databases:
         has_lease = database.ref in leased
+        yield from _evict_lost_instance(database)
         yield from _promote_sooner(database, profile, has_lease=has_lease)
 
         for pooler in snapshot.poolers_of(database):
             yield from _reconnect_sooner(pooler, profile, has_recent_operator=has_lease)
             yield from _keep_pooler_redundant(snapshot, pooler)
+            yield from _delay_stop(snapshot, pooler, ["pgbouncer"])
 
     if replicated_databases:
         for operator in filter(is_operator, snapshot.active_workloads):
@@ -109,6 +125,10 @@ def find_objection(tuning: Tuning, autoscalers: Sequence[AutoscalerView]) -> str
     if replaces_pods and isinstance(target, DeploymentView) and target.strategy == "Recreate":
         return "its strategy Recreate would stop all its pods"
 
+    replaces_instances = tuning.governs_rollout or "affinity" in tuning.spec
+    if replaces_instances and isinstance(target, PostgresView) and target.update_strategy == "supervised":
+        return "its primary is only updated by hand"
+
     return ""
 
 
@@ -116,16 +136,14 @@ def _in_pod_template(**pod_spec: Any) -> Object:
     return {"template": {"spec": pod_spec}}
 
 
-def _only_server(snapshot: AuditSnapshot) -> NodeView | None:
-    """Return the node of the only k3s server, if the cluster has several agents; otherwise None."""
-    if len(snapshot.servers) == 1 and len(snapshot.agents) > 1:
-        return snapshot.servers[0]
-    return None
+def _has_redundant_agents(snapshot: AuditSnapshot) -> bool:
+    """Return whether applications can fail over between agents, and leave the k3s servers to the control plane."""
+    return bool(snapshot.servers) and len(snapshot.agents) > 1
 
 
 def _place_dns(snapshot: AuditSnapshot, dns: WorkloadView) -> Iterator[Tuning]:
-    """Keep DNS off the only k3s server: while that is down, nothing removes its pod from the endpoints."""
-    if _only_server(snapshot) is None:
+    """Keep DNS off the k3s servers: while the control plane is down or elects its leaders, no endpoint is removed."""
+    if not _has_redundant_agents(snapshot):
         return
 
     placement = [dns.raw_pod_spec.get("affinity"), dns.raw_pod_spec.get("nodeSelector")]
@@ -145,7 +163,7 @@ def _place_dns(snapshot: AuditSnapshot, dns: WorkloadView) -> Iterator[Tuning]:
         target=dns,
         spec=spec,
         change=change,
-        shortens="failed lookups while the only k3s server is down",
+        shortens="failed lookups while a k3s server is down",
         price="no DNS without agents",
     )
 
@@ -204,13 +222,19 @@ def _spread_pods(
 
     constraint = {
         "maxSkew": 1,
-        "minDomains": 2,
+        "minDomains": _MIN_NODES,
         "topologyKey": _HOSTNAME_LABEL,
         "whenUnsatisfiable": "DoNotSchedule",
         "nodeTaintsPolicy": "Honor",
         "labelSelector": {"matchLabels": dict(labels)},
         "matchLabelKeys": ["pod-template-hash"],
     }
+
+    # With ``minDomains``, evicted pods wait for their node. The user's own budget may never let a second one go.
+    pod_count = owner.instances if isinstance(owner, PoolerView) else owner.replicas
+    if pod_count > _MIN_NODES and _covering_budget(snapshot, owner, labels):
+        del constraint["minDomains"]
+
     existing = fields.items(pod_spec, "topologySpreadConstraints")
     changes: Object = {"topologySpreadConstraints": [*existing, constraint]}
 
@@ -249,21 +273,33 @@ def _has_labels(node: NodeView, labels: dict[str, str]) -> bool:
     return labels.items() <= node.labels.items()
 
 
+def _covering_budget(
+    snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, labels: Mapping[str, str]
+) -> BudgetView | None:
+    label_sets = [labels, *(pod.labels for pod in snapshot.pods_of(owner))]
+
+    for budget in snapshot.budgets:
+        if any(budget.covers(owner.namespace, label_set) for label_set in label_sets):
+            return budget
+
+    return None
+
+
 def _add_budget(
     snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, labels: Mapping[str, str]
 ) -> Iterator[Tuning]:
     """Add a disruption budget, but never a second one: the API refuses to evict a pod that has two."""
-    label_sets = [labels, *(pod.labels for pod in snapshot.pods_of(owner))]
-    for budget in snapshot.budgets:
-        if any(budget.covers(owner.namespace, label_set) for label_set in label_sets):
-            _log.info("adding no disruption budget for %s: %s covers its pods", owner.subject, budget.name)
-            return
+    if budget := _covering_budget(snapshot, owner, labels):
+        _log.info("adding no disruption budget for %s: %s covers its pods", owner.subject, budget.name)
+        return
 
     yield Tuning(
         target=BudgetView(namespace=owner.namespace, name=f"{owner.name}-failover"),
-        spec={"maxUnavailable": 1, "selector": {"matchLabels": dict(labels)}},
-        change="evict one pod at a time",
-        shortens="the outage of a drain",
+        # One of two nodes has up to half of the pods, and the spread constraint lets none of them move. A smaller
+        # budget would block that node's drain for good. Kubernetes rounds the percentage up.
+        spec={"maxUnavailable": "50%", "selector": {"matchLabels": dict(labels)}},
+        change="evict at most half of the pods at a time",
+        shortens=_DRAIN,
         price="a drain waits for ready pods",
     )
 
@@ -327,6 +363,79 @@ def _readiness_patch(workload: WorkloadView) -> Object | None:
     return None
 
 
+def _serve_until_removed(snapshot: AuditSnapshot, workload: WorkloadView) -> Iterator[Tuning]:
+    """Delay the stop of pods that a drain evicts while others take their requests."""
+    is_stateless = isinstance(workload, DeploymentView) and not workload.claims
+    has_other_pods = workload.is_dns or workload.is_ingress or workload.replicas > 1
+
+    if is_stateless and has_other_pods:
+        yield from _delay_stop(snapshot, workload, [container.name for container in workload.containers])
+
+
+def _delay_stop(
+    snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, container_names: Sequence[str]
+) -> Iterator[Tuning]:
+    """Let evicted pods keep serving for a moment: Kubernetes stops a pod while it is still removing its endpoints."""
+    versions = [fields.parse_version(node.version) for node in snapshot.nodes]
+    if any(version is None or version < _SLEEP_ACTION_SINCE for version in versions):
+        _log.info("not delaying the stop of %s: that needs Kubernetes 1.30", owner.subject)
+        return
+
+    containers = fields.items(owner.raw_pod_spec, "containers")
+    if any(fields.at(container, "lifecycle", "preStop") for container in containers):
+        return
+
+    # The delay counts toward the grace period, so the application would otherwise have less time to stop.
+    grace_seconds = owner.raw_pod_spec.get("terminationGracePeriodSeconds", _DEFAULT_TERMINATION_SECONDS)
+    lifecycle = {"preStop": {"sleep": {"seconds": _STOP_DELAY_SECONDS}}}
+
+    yield Tuning(
+        target=owner,
+        spec=_in_pod_template(
+            containers=[{"name": name, "lifecycle": lifecycle} for name in container_names],
+            terminationGracePeriodSeconds=grace_seconds + _STOP_DELAY_SECONDS,
+        ),
+        change=f"keep serving for {_STOP_DELAY_SECONDS} s after an eviction",
+        shortens=_DRAIN,
+        price=f"each pod takes {_STOP_DELAY_SECONDS} s longer to stop",
+    )
+
+
+def _evict_lost_instance(database: PostgresView) -> Iterator[Tuning]:
+    """Delete an instance's pod as soon as its node counts as lost.
+
+    Until then, each pass of the operator waits two seconds for that pod's status. One such pass starts the failover,
+    and later ones put the new primary behind the Service (CloudNativePG 1.30: ``GetStatusFromInstances``).
+    """
+    delays = [entry.toleration_seconds for entry in database.tolerations if entry.delays_eviction(UNREACHABLE_TAINT)]
+    if delays and not delays[0]:
+        _log.info("keeping the tolerations of %s: its pods are evicted at once, or never", database.subject)
+        return
+
+    at_once = {"key": UNREACHABLE_TAINT, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}
+    others = [entry for entry in database.raw_tolerations if entry.get("key") != UNREACHABLE_TAINT]
+
+    # New tolerations replace the pods. By default, the primary would be restarted in place, after it has refused new
+    # connections for three minutes because a pooler keeps its old ones.
+    shutdown_seconds = min(database.smart_shutdown_seconds, _SMART_SHUTDOWN_SECONDS)
+
+    yield Tuning(
+        target=database,
+        spec={"primaryUpdateMethod": "switchover", "smartShutdownTimeout": shutdown_seconds},
+        change=f"updates by switchover, smartShutdownTimeout {shutdown_seconds}",
+        shortens="the outage when its pods are replaced",
+        price="image and parameters can no longer change in one edit",
+        governs_rollout=True,
+    )
+    yield Tuning(
+        target=database,
+        spec={"affinity": {"tolerations": [at_once, *others]}},
+        change="tolerationSeconds 0 on a lost node",
+        shortens=SERVICE,
+        price="a node that stalls beyond the grace period restarts its instance; this change switches the primary once",
+    )
+
+
 def _promote_sooner(database: PostgresView, profile: FailoverProfile, *, has_lease: bool) -> Iterator[Tuning]:
     loss_warning = "; each failover can lose the last commits" if database.has_asynchronous_replicas else ""
 
@@ -386,27 +495,39 @@ def _keep_operator_leading(
 ) -> Iterator[Tuning]:
     """Make sure that an operator can promote a replica soon after a node is lost.
 
-    The best place for it is the only k3s server, since it could do nothing without that server's API anyway. Where
-    that is not possible, it gets a second pod and a faster leader election.
+    Its best place is on the k3s servers, since it could do nothing without them anyway. Unless that is a single node,
+    it also gets a second pod and a faster leader election.
     """
-    server = _only_server(snapshot)
     selector = fields.strings(operator.raw_pod_spec, "nodeSelector")
+    fits_servers = _has_redundant_agents(snapshot) and all(_has_labels(node, selector) for node in snapshot.servers)
 
-    if server is None or not _has_labels(server, selector):
+    if fits_servers and CONTROL_PLANE_LABEL not in selector:
+        yield _move_to_servers(operator, snapshot.servers)
+    if not fits_servers or len(snapshot.servers) > 1:
         yield from _elect_sooner(snapshot, operator, profile)
-    elif CONTROL_PLANE_LABEL not in selector:
-        yield _move_to_server(operator, server)
 
 
-def _move_to_server(operator: WorkloadView, server: NodeView) -> Tuning:
+def _move_to_servers(operator: WorkloadView, servers: Sequence[NodeView]) -> Tuning:
     selector = fields.strings(operator.raw_pod_spec, "nodeSelector")
-    server_label = {CONTROL_PLANE_LABEL: server.labels.get(CONTROL_PLANE_LABEL, "true")}
+    server_label = {CONTROL_PLANE_LABEL: servers[0].labels.get(CONTROL_PLANE_LABEL, "true")}
 
-    existing = fields.items(operator.raw_pod_spec, "tolerations")
-    needed = [{"key": taint.key, "operator": "Exists", "effect": taint.effect} for taint in server.taints]
-    missing = [toleration for toleration in needed if toleration not in existing]
+    tolerations = list(fields.items(operator.raw_pod_spec, "tolerations"))
+    for taint in (taint for server in servers for taint in server.taints):
+        needed = {"key": taint.key, "operator": "Exists", "effect": taint.effect}
+        is_temporary = taint.key.startswith("node.kubernetes.io/")
+        if not is_temporary and needed not in tolerations:
+            tolerations.append(needed)
 
-    template = _in_pod_template(nodeSelector=selector | server_label, tolerations=[*existing, *missing])
+    template = _in_pod_template(nodeSelector=selector | server_label, tolerations=tolerations)
+    if len(servers) > 1:
+        return Tuning(
+            target=operator,
+            spec=template,
+            change="run on the k3s servers, so that a lost agent needs no leader election",
+            shortens=PROMOTION,
+            price="its memory on those nodes",
+        )
+
     return Tuning(
         target=operator,
         spec={"replicas": 1, **template},

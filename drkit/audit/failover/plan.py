@@ -223,7 +223,7 @@ def _order_steps(
     hardened_config = cluster.config.model_copy(update={"failover": section})
     steps = [
         *node_stages.first,
-        *_object_steps(cluster, hardened_config, edits),
+        *_object_steps(cluster, section, edits),
         *balancer_steps(cluster, check_changes),
         *node_stages.last,
     ]
@@ -236,8 +236,16 @@ def _order_steps(
     return steps
 
 
-def _object_steps(cluster: DrillCluster, hardened_config: Config, edits: Sequence[ObjectEdit]) -> Iterator[RolloutStep]:
+def _object_steps(cluster: DrillCluster, section: FailoverConfig, edits: Sequence[ObjectEdit]) -> Iterator[RolloutStep]:
+    # An object can have two edits, so each step declares only the edits up to its own.
+    hardened_config = cluster.config
+    patches = cluster.config.failover.patches if cluster.config.failover else []
+
     for edit in edits:
+        patches = merge_patches([*patches, edit.patch])
+        section_so_far = section.model_copy(update={"patches": patches})
+        hardened_config = cluster.config.model_copy(update={"failover": section_so_far})
+
         yield RolloutStep(
             subject=edit.original.subject,
             apply=partial(_apply_edit, cluster, hardened_config, edit),

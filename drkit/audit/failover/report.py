@@ -218,10 +218,10 @@ def render_plan(report: FailoverReport) -> list[str]:
     lines = [f"goal {report.goal:g} s: {summary}"]
 
     for change in report.changes:
-        measured = "hidden or absent in the last drills" if change.measured is None else f"{change.measured:.1f} s"
+        measured = "" if change.measured is None else f" ({change.measured:.1f} s in the last drills)"
         lines += [
             f"{change.subject}: {change.change}",
-            f"    shortens: {change.shortens} ({measured})",
+            f"    shortens: {change.shortens}{measured}",
             f"    price: {change.price}",
         ]
 

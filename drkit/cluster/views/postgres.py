@@ -9,6 +9,7 @@ from __future__ import annotations
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import IsSet, Items, ObjectView, Strings, View, api_resource, at
 from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.workloads import Toleration
 from drkit.common.values import Ref, Timestamp
 
 CLUSTER_LABEL = "cnpg.io/cluster"
@@ -38,6 +39,12 @@ class PostgresView(ObjectView):
     lease_seconds: int = at("spec.primaryLease.leaseDurationSeconds", default=15)
     """How long the Lease that the primary holds as a lock stays valid without a renewal."""
     anti_affinity: bool = at("spec.affinity.enablePodAntiAffinity", default=True)
+    tolerations: Items[Toleration] = at("spec.affinity.tolerations", default=())
+    raw_tolerations: Items[Object] = at("spec.affinity.tolerations", default=())
+    """The same as raw documents, for a patch that has to repeat the entire list."""
+    update_strategy: str = at("spec.primaryUpdateStrategy", default="unsupervised")
+    smart_shutdown_seconds: int = at("spec.smartShutdownTimeout", default=180)
+    """How long a pod that is deleted waits for its clients to disconnect."""
     isolation_check: bool = at("spec.probes.liveness.isolationCheck.enabled", default=True)
     """Whether a primary is stopped when it reaches neither the API server nor the other instances."""
     backup: BackupSettings | None = at("spec.backup", default=None)

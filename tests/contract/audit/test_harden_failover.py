@@ -158,11 +158,16 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: 
     assert "\nfailover:\n  profile: fastest\n" in after["config"]
     assert after["checks"] == {(3, 2)}
     assert after["Cluster main-db"]["primaryLease"]["leaseDurationSeconds"] == 3
+    assert after["Cluster main-db"]["affinity"]["tolerations"][0]["tolerationSeconds"] == 0
     assert after["Pooler main-db-pooler"]["pgbouncer"]["parameters"]["tcp_user_timeout"] == "3000"
     assert after["Deployment docfast"]["revisionHistoryLimit"] == 3
     assert (cluster.pod_nodes("cnpg-system"), cluster.pod_nodes("docfast")) == ([SERVER], AGENTS)
     assert set(cluster.pod_nodes("kube-system")) == set(AGENTS)
     assert "nothing to change" in owner.run("harden", "--failover", "15s", "--plan")
+
+    # One agent has two of CoreDNS's three pods, and both must be allowed to leave it.
+    budget = cluster.api.get("/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets/coredns-failover")
+    assert budget["spec"]["maxUnavailable"] == "50%"
 
     # A node is reinstalled while another is lost, and a deployment drops a setting.
     shutil.rmtree(cluster.nodes[AGENTS[0]].path("/var/lib"))
@@ -278,10 +283,9 @@ def test_drills_before_and_after_are_drawn_and_accepted(owner: Owner, tmp_path: 
 
     for name in ("docs", "bench/results"):
         shutil.copytree(ROOT / name, tmp_path / name)
-    shutil.copy(ROOT / "README.md", tmp_path)
     failover.publish(report, tmp_path)
     assert (tmp_path / "docs/drill-results.md").read_text().count("| 1 of 1 |") == 3
-    assert (tmp_path / "README.md").read_text().count("failover.svg") == 1
+    assert (tmp_path / "docs/drill-results.md").read_text().count("failover.svg") == 1
 
 
 @pytest.mark.hours

@@ -61,7 +61,9 @@ def test_three_servers_with_an_old_operator_and_a_tuned_pooler() -> None:
     changes = "\n".join(tuning.change for tuning in tune_objects(snapshot(change), PROFILES[-1], [], []))
     assert "--leader-lease-duration=5 --leader-renew-deadline=3" in changes
     assert "tcp_user_timeout=3000" in changes
-    for unwanted in ("on the k3s server", "agents only", "primaryLease", "server_connect_timeout", "dns_nxdomain_ttl"):
+    assert "run on the k3s servers" in changes
+    assert "run on agents only" in changes
+    for unwanted in ("one pod on the k3s server", "primaryLease", "server_connect_timeout", "dns_nxdomain_ttl"):
         assert unwanted not in changes
 
 
@@ -96,4 +98,26 @@ def test_autoscaled_replicas_and_recreated_pods_are_left_alone() -> None:
     assert {(tuning.target.name, tuning.change) for tuning in tunings if find_objection(tuning, autoscalers)} == {
         ("coredns", "2 replicas"),
         ("docfast", "require pods on two nodes"),
+        ("docfast", "keep serving for 3 s after an eviction"),
     }
+
+
+@pytest.mark.parametrize(
+    ("spec", "is_evicted_at_once"),
+    [
+        ({}, True),
+        ({"affinity": {"tolerations": [{"operator": "Exists"}]}}, False),
+        ({"primaryUpdateStrategy": "supervised"}, False),
+    ],
+)
+def test_lost_instance_is_evicted_at_once_unless_the_user_has_decided_otherwise(
+    spec: dict[str, Any], is_evicted_at_once: bool
+) -> None:
+    def change(objects: Objects) -> None:
+        (database,) = objects["clusters.postgresql.cnpg.io"]
+        database["spec"] |= spec
+
+    tunings = tune_objects(snapshot(change), PROFILES[-1], [], [])
+    applied = [tuning for tuning in tunings if not find_objection(tuning, [])]
+
+    assert any("tolerationSeconds 0" in tuning.change for tuning in applied) == is_evicted_at_once
