@@ -187,7 +187,7 @@ def _run_benchmarks(
         "changes": lambda: volumes.measure_changes(testbed, results, scale.rounds, scale.volume_files.small_files),
         "volumes": lambda: volumes.measure(testbed, results, scale.rounds, *scale.volume_files),
         "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds, baseline),
-        "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds),
+        "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds, baseline),
         "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probe_seconds),
         "large": lambda: large_database.measure(testbed, results, scale.large_database_bytes),
     }

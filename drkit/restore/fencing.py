@@ -20,6 +20,7 @@ from pathlib import Path
 
 from drkit.cluster import health_urls
 from drkit.cluster.kube import kubeconfig
+from drkit.common import process
 from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.restore import old_cluster
@@ -89,7 +90,7 @@ class Fence(Step):
         # The new cluster's cloud controller takes over a load balancer that it manages as soon as it starts. That is
         # before this step, unless --replace puts the step first.
         must_be_off = _has_managed_balancer(context) and not context.request.replace_servers
-        _require_fenceable(context, must_be_off=must_be_off)
+        _require_fenceable(context, probe_old_cluster(context), must_be_off=must_be_off)
 
     def reason_to_wait(self, call: StepCall) -> str:
         # While volumes still load, an empty answer lets the step start. Without --switch-off that is safe, because
@@ -104,7 +105,8 @@ class Fence(Step):
             return FencedCluster(skipped=True)
 
         # Check before powering anything off: partial fencing would leave users without any working cluster.
-        state = _require_fenceable(call.context)
+        state = probe_old_cluster(call.context, again=True)
+        _require_fenceable(call.context, state)
 
         infrastructure = call.context.shared(Infrastructure)
         try:
@@ -135,7 +137,7 @@ class CutoverStep(Step):
     def run(self, call: StepCall) -> MovedTraffic:
         if not call.context.request.old_is_dead:
             fenced = [name for result in call.context.results_of(FencedCluster) for name in result.powered_off]
-            if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(call.context), fenced):
+            if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(call.context, again=True), fenced):
                 raise PreflightFailed(blocker.message, blocker.hint)
 
         return self.move_traffic(call)
@@ -144,39 +146,55 @@ class CutoverStep(Step):
     def move_traffic(self, call: StepCall) -> MovedTraffic: ...
 
 
-def _require_fenceable(context: RestoreContext, *, must_be_off: bool = False) -> old_cluster.OldClusterState:
-    """Return the evidence, or raise ``PreflightFailed`` unless the old cluster is dead or may be powered off."""
-    state = probe_old_cluster(context)
-
+def _require_fenceable(
+    context: RestoreContext, state: old_cluster.OldClusterState, *, must_be_off: bool = False
+) -> None:
+    """Raise ``PreflightFailed`` unless the old cluster is dead or may be powered off."""
     may_switch_off = context.request.replace_servers or context.request.switch_off
     if blocker := old_cluster.find_restore_blocker(state, may_switch_off=may_switch_off, must_be_off=must_be_off):
         raise PreflightFailed(blocker.message, blocker.hint)
-    return state
 
 
-def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
-    """Collect evidence about the old cluster without changing anything. New machines may have reused its addresses."""
+def probe_old_cluster(context: RestoreContext, *, again: bool = False) -> old_cluster.OldClusterState:
+    """Collect evidence about the old cluster without changing anything. New machines may have reused its addresses.
+
+    Args:
+        again: this attempt has probed before. Machines that the provider has deleted cannot have come back since.
+    """
     infrastructure = context.shared(Infrastructure)
-    cluster = context.config.cluster
+    servers = infrastructure.provider.old_machine_statuses(infrastructure.desired)
     checks = _conclusive_health_urls(context)
+    new_addresses = _new_addresses(context)
+
+    endpoints = _old_endpoints(context)
+    address_reused = any(endpoint.addresses & new_addresses for endpoint in endpoints)
+
+    deleted = {server.name for server in servers if server.off and not server.exists}
+    if again and len(deleted) == len(servers):
+        endpoints = tuple(endpoint for endpoint in endpoints if endpoint.node not in deleted)
+
+    urls = [check for check in checks if not _may_have_moved(context, check)]
+    if _may_have_traffic(context, address_reused=address_reused):
+        _log.info("not probing the health URLs for the old cluster: the new one may answer them already")
+        urls = []
+
+    # A dead cluster lets both kinds of probe run into their timeouts.
+    with process.thread_pool(1, "old-cluster") as pool:
+        answers = pool.submit(health_urls.probe_health_urls, urls)
+        probed = old_cluster.probe_machines(endpoints, new_addresses, has_health_urls=bool(checks))
+        serving = tuple(answer for answer in answers.result() if answer.address not in new_addresses)
+
+    return replace(probed, servers=servers, serving=serving)
+
+
+def _old_endpoints(context: RestoreContext) -> tuple[old_cluster.OldEndpoint, ...]:
+    cluster = context.config.cluster
 
     api_url = ""
     if isinstance(cluster.kubeconfig, Path) and cluster.kubeconfig.exists():
         api_url = kubeconfig.load_kubeconfig(cluster.kubeconfig).server
 
-    new_addresses = _new_addresses(context)
-    candidates = old_cluster.list_old_endpoints(cluster, api_url, context.topology, old_cluster.resolve_host)
-    probed = old_cluster.probe_machines(candidates, new_addresses, has_health_urls=bool(checks))
-
-    serving = []
-    if _may_have_traffic(context, address_reused=probed.address_reused):
-        _log.info("not probing the health URLs for the old cluster: the new one may answer them already")
-    else:
-        answers = health_urls.probe_health_urls(check for check in checks if not _may_have_moved(context, check))
-        serving = [answer for answer in answers if answer.address not in new_addresses]
-
-    servers = infrastructure.provider.old_machine_statuses(infrastructure.desired)
-    return replace(probed, servers=servers, serving=tuple(serving))
+    return old_cluster.list_old_endpoints(cluster, api_url, context.topology, old_cluster.resolve_host)
 
 
 def traffic_plan(context: RestoreContext) -> TrafficPlan:

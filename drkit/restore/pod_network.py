@@ -19,6 +19,9 @@ from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
 from drkit.cluster.nodes.pause_pods import build_pause_pod, read_pause_image
+from drkit.cluster.views.cluster import ClusterView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.workloads import WORKLOAD_VIEWS
 from drkit.common import process
 from drkit.common.errors import DrkitError, KubeRefused, RestoreFailed
 from drkit.common.text_format import first_lines
@@ -34,6 +37,8 @@ _LABEL = "drkit.dev/network-check"
 _PARALLEL_NODES = 16
 _COMMAND_SECONDS = 60.0
 _POLL_SECONDS = 0.3
+_INGRESS_SECONDS = 15.0
+"""This wait only saves time. The steps that move the traffic judge the result."""
 _MAX_LISTED = 10
 _NOT_CHECKED_STATUS = 3
 # Arguments: the pod's uid, the address of its peer, the API's cluster IP, the data directory, and the peer's node.
@@ -106,6 +111,16 @@ class CheckPodNetwork(Step):
             if not (call.is_retry and context.request.accept_failures):
                 raise RestoreFailed(message, _HINT)
             call.warn(message)
+
+        # Traffic moves next. A load balancer whose first check fails needs several intervals to trust a node again.
+        poll(partial(_is_ingress_ready, api), seconds=_INGRESS_SECONDS, interval=_POLL_SECONDS)
+
+
+def _is_ingress_ready(api: KubeApi) -> bool:
+    view = ClusterView().read(api, (*WORKLOAD_VIEWS, PodView))
+    controllers = [workload for workload in view.workloads if workload.is_ingress]
+
+    return all(pod.ready for controller in controllers for pod in view.pods_of(controller))
 
 
 def _find_problems(api: KubeApi, machines: TargetMachines) -> list[str]:

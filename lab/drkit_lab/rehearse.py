@@ -127,7 +127,7 @@ def rehearse(
     lab = lifecycle.up(engine, spec, reporter, workload=not _is_deployed(engine, spec.name))
     files = locate_lab_files(spec.name)
 
-    sites = _site_clients(lab)
+    sites = site_clients(lab)
     site_under_load = sites[0]
     with reporter.task("writing documents"):
         documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
@@ -210,9 +210,10 @@ def declare_coredns_patch(config: Path) -> None:
     state.write_durably(config, text)
 
 
-def _site_clients(lab: LabTopology) -> list[_SiteClient]:
+def site_clients(lab: LabTopology) -> list[SiteClient]:
+    """Return a client for each site of the sample workload, production first."""
     dns_address = lab.first(ContainerRole.DNS).address
-    return [_SiteClient(site.host(lab.zone), dns_address) for site in SITES]
+    return [SiteClient(site.host(lab.zone), dns_address) for site in SITES]
 
 
 def _is_deployed(engine: DockerClient, name: str) -> bool:
@@ -225,7 +226,7 @@ def _is_deployed(engine: DockerClient, name: str) -> bool:
     if workload is None or not workload["healthy"]:
         return False
 
-    return all(site.is_healthy() for site in _site_clients(lab))
+    return all(site.is_healthy() for site in site_clients(lab))
 
 
 def _run_drkit(files: LabFiles, api: HetznerStandIn, command: str, *arguments: str) -> dict[str, Any]:
@@ -288,7 +289,7 @@ class _Response(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _SiteClient:
+class SiteClient:
     """A client for one site that resolves ``host`` through the DNS server at ``dns``."""
 
     host: str

@@ -37,6 +37,7 @@ from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, Repl
 
 _log = logging.getLogger(__name__)
 
+_POLL_SECONDS = 0.25
 PRIMARY_TIMEOUT_SECONDS = 900.0
 """Includes the time to pull the PostgreSQL image."""
 _POD_ROLE_LABEL = "cnpg.io/podRole"
@@ -127,7 +128,7 @@ def create_cluster(
         return primary
 
     hint = f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}"
-    return wait_for(str(cluster), find_primary, seconds=seconds, error=RestoreFailed, hint=hint)
+    return wait_for(str(cluster), find_primary, seconds=seconds, interval=_POLL_SECONDS, error=RestoreFailed, hint=hint)
 
 
 def _create_if_missing(api: KubeApi, cluster: Ref, restore_id: str, replacement: ReplacementCluster | None) -> None:
