@@ -28,8 +28,6 @@ MIRROR_VARIABLE = "DRKIT_DEBIAN_MIRROR"
 
 _PYTHON_APT_TEMPLATE = Path("/usr/share/python-apt/templates/Debian.info")
 """Names Debian's main mirror, also on Ubuntu."""
-_PUBLIC_MIRROR = "https://mirrors.kernel.org/debian"
-"""For a machine without apt."""
 _LIBRARY = re.compile(r"(?:^|, )(?!\S+-perl)(z?lib[\w.+-]+)")
 """Finds the shared libraries in the field ``Depends``. Of several alternatives, the first one counts."""
 _MIRROR_LIST = "mirror+file:"
@@ -44,7 +42,7 @@ def download_packages(
     """Return the ``.deb`` files of packages. Of their dependencies, at most the shared libraries are added.
 
     Raises:
-        SourceFailed: the mirror cannot be reached, or has sent something that Debian has not signed.
+        SourceFailed: no mirror is known, it cannot be reached, or it has sent something that Debian has not signed.
     """
     mirror = _find_mirror().rstrip("/")
     index = _download_index(mirror, suite, architecture)
@@ -85,7 +83,10 @@ def _ask_apt(*conditions: str) -> str | None:
 
 def _find_mirror() -> str:
     mirror = os.environ.get(MIRROR_VARIABLE) or apt_mirror() or _search_file(_PYTHON_APT_TEMPLATE, r"^BaseURI: (\S+)")
-    return mirror or _PUBLIC_MIRROR
+    if not mirror:
+        raise SourceFailed(f"this machine knows no Debian mirror: set {MIRROR_VARIABLE} to the URL of one", final=True)
+
+    return mirror
 
 
 def _search_file(path: Path, pattern: str) -> str | None:
