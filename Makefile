@@ -17,7 +17,7 @@ setup: ## install what is missing; leaves the command at .venv/bin/drkit
 	@tools/setup
 	@$(PYTHON_ENV)/python -m compileall -qq -j0 -x /cloudflare/ drkit lab .venv/lib || true # some packages ship files that are not valid Python
 
-demo: ## back up a cluster in containers, destroy it and restore it
+demo: ## protect a cluster in containers, undo a mistake, lose every node and rebuild
 	@tools/setup --demo
 	@if tools/engine; then \
 		$(PYTHON_ENV)/python -m drkit_lab.demo cluster; \

@@ -33,7 +33,7 @@ def run_shell(engine: DockerClient, name: str, reporter: Reporter) -> int:
     """
     images = find_workload_archive(engine, name, reporter)
 
-    with _ensure_hetzner_api(engine, name, reporter, images=images) as variables:
+    with ensure_hetzner_api(engine, name, reporter, images=images) as variables:
         reporter.note(f"in this shell, Hetzner's API is the lab {name}; cause a disaster with: drkit lab lose")
 
         shell = os.environ.get("SHELL") or "sh"
@@ -48,7 +48,7 @@ def lose_servers(engine: DockerClient, name: str, reporter: Reporter) -> list[st
     Raises:
         PreflightFailed: the lab does not exist, or has a shell elsewhere.
     """
-    with _ensure_hetzner_api(engine, name, reporter, images=None) as variables:
+    with ensure_hetzner_api(engine, name, reporter, images=None) as variables:
         token = _find_files(engine, name).secret(HCLOUD_TOKEN)
         client = hcloud.Client(token, variables[_ENDPOINT_VARIABLE], poll_interval=0.2)
         hetzner_servers = client.servers.get_all()
@@ -92,7 +92,7 @@ def _find_files(engine: DockerClient, name: str) -> LabFiles:
 
 
 @contextmanager
-def _ensure_hetzner_api(
+def ensure_hetzner_api(
     engine: DockerClient, name: str, reporter: Reporter, *, images: Path | None
 ) -> Iterator[Mapping[str, str]]:
     """Yield the environment variables that lead to the lab's stand-in for Hetzner's API.

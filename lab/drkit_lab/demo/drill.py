@@ -43,4 +43,4 @@ def run(demo: ClusterDemo) -> None:
         demo.save_report(Path(verdict["files"]["page"]), "drill.html")
 
 
-STEPS: Sequence[Callable[[ClusterDemo], None]] = (cluster.set_up, cluster.back_up, plan, run, cluster.keep_for_console)
+STEPS: Sequence[Callable[[ClusterDemo], None]] = (cluster.set_up, cluster.protect, plan, run, cluster.keep_for_console)

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -32,19 +32,24 @@ class Lab:
 
     directory: Path
     name: str
+    variables: dict[str, str] = field(default_factory=dict)
+    """Additions to the environment of each command."""
 
     @property
     def files(self) -> Path:
         """The directory with the lab's configuration, keys and secrets."""
         return self.directory / "state" / "drkit" / "labs" / self.name
 
-    def drkit(self, *arguments: str) -> int:
+    @property
+    def _working_directory(self) -> Path:
         # The lab's directory exists only after ``drkit lab up``.
-        working_directory = self.files if self.files.exists() else self.directory
-        return run_drkit(arguments, working_directory, self._environment(arguments))
+        return self.files if self.files.exists() else self.directory
+
+    def drkit(self, *arguments: str) -> int:
+        return run_drkit(arguments, self._working_directory, self._environment(arguments))
 
     def drkit_json(self, *arguments: str, tolerated: Collection[int] = ()) -> Any:
-        """Run a drkit command with ``--json`` and return the parsed output.
+        """Run a drkit command with ``--json`` and return the parsed output. Its progress is shown.
 
         Raises:
             StepFailed: the exit code is neither 0 nor in ``tolerated``.
@@ -52,9 +57,11 @@ class Lab:
         argv = [DRKIT_PROGRAM, *arguments, "--json"]
         env = self._environment(arguments)
 
-        result = subprocess.run(argv, env=env, cwd=self.files, capture_output=True, text=True, check=False)
+        result = subprocess.run(
+            argv, env=env, cwd=self._working_directory, stdout=subprocess.PIPE, text=True, check=False
+        )
         if result.returncode != 0 and result.returncode not in tolerated:
-            raise StepFailed(f"`drkit {' '.join(arguments)}` exited with code {result.returncode}: {result.stderr}")
+            raise StepFailed(f"`drkit {' '.join(arguments)}` exited with code {result.returncode}: {result.stdout}")
 
         return json.loads(result.stdout)
 
@@ -93,7 +100,7 @@ class Lab:
         return docker_engine.connect().containers.get(f"drkit-lab-{self.name}-{member}")
 
     def _environment(self, arguments: Sequence[str]) -> dict[str, str]:
-        env = environment(self.directory)
+        env = environment(self.directory) | self.variables
 
         if arguments[0] == "lab":
             # Use the user's cache, so that later labs can reuse the build.
