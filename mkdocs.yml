@@ -30,6 +30,7 @@ not_in_nav: /runbooks/  # their index pages list them by symptom
 nav:
   - Overview: README.md
   - Install and upgrade: install.md
+  - Tutorial: tutorial.md
   - Quick start: quick-start.md
   - Concepts: concepts.md
   - Other tools: comparison.md

@@ -75,7 +75,10 @@ def restore_on_blank_machine(world: World, old: AdminMachine, options: str = "")
 
     machine = world.boot_machine()
     command = documented("runbooks/every-node-lost.md", "drkit restore --to")
-    machine.type(f"{command} {options}", [world.password_manager.paste])
+    screen = machine.type(f"{command} {options}", [world.password_manager.paste])
+    assert re.search(r"back: .*docfast\..* at \d", screen)
+    assert re.search(r"back: .*volumes/wiki/pages", screen)
+
     return machine
 
 
