@@ -1,6 +1,8 @@
 """Downloading packages of Debian's release from a mirror, for any architecture and without root.
 
 The mirror is untrusted. The release key signs the digest of the index, and the index has the digest of each package.
+That signature never expires, so a mirror could offer an old point release with known flaws. drkit therefore requires a
+minimum version.
 
 Versions are not pinned, because each point release removes the packages that it replaces from all mirrors. A lock
 file would stop working within months, and the user would notice that in a disaster. Within a release, Debian only
@@ -26,6 +28,8 @@ from drkit.node_runtime.release_signature import signed_text
 SUITE = "trixie"
 MIRROR_VARIABLE = "DRKIT_DEBIAN_MIRROR"
 
+_OLDEST_POINT_RELEASES = {"bookworm": (12, 14), "trixie": (13, 7)}
+"""One before the newest at drkit's release, so that a mirror which lags a little still works in a disaster."""
 _PYTHON_APT_TEMPLATE = Path("/usr/share/python-apt/templates/Debian.info")
 """Names Debian's main mirror, also on Ubuntu."""
 _LIBRARY = re.compile(r"(?:^|, )(?!\S+-perl)(z?lib[\w.+-]+)")
@@ -100,6 +104,7 @@ def _download_index(mirror: str, suite: str, architecture: str) -> str:
     url = f"{mirror}/dists/{suite}/InRelease"
     try:
         release = signed_text(_download(url), suite)
+        _require_recent(release, suite)
     except ValueError as error:
         raise SourceFailed(f"{url} is refused: {error}") from error
 
@@ -116,6 +121,15 @@ def _download_index(mirror: str, suite: str, architecture: str) -> str:
         index = _download_checked(f"{mirror}/dists/{suite}/{directory}/Packages.xz", sha256)
 
     return "\n" + lzma.decompress(index).decode()
+
+
+def _require_recent(release: str, suite: str) -> None:
+    version = re.search(r"^Version: (?P<major>\d+)\.(?P<point>\d+)$", release, re.MULTILINE)
+    major, oldest_point = _OLDEST_POINT_RELEASES[suite]
+
+    is_recent = version is not None and int(version["major"]) == major and int(version["point"]) >= oldest_point
+    if not is_recent:
+        raise ValueError(f"expected Debian {major}.{oldest_point} or later; set {MIRROR_VARIABLE} to a current mirror")
 
 
 def _find_package(index: str, name: str) -> dict[str, str]:

@@ -127,7 +127,7 @@ def test_damaged_archive_on_this_machine_is_not_used(tmp_path: Path) -> None:
     assert find_archive(archive.parent, architecture) is None
 
 
-def test_mirror_is_not_trusted(ensure: Ensure, mirror: Path) -> None:
+def test_mirror_is_not_trusted(ensure: Ensure, mirror: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SourceFailed, match=r"cannot get Python and Borg .* cannot download") as unreachable:
         ensure()
     assert MIRROR_VARIABLE in unreachable.value.hint
@@ -144,6 +144,11 @@ def test_mirror_is_not_trusted(ensure: Ensure, mirror: Path) -> None:
     index.parent.mkdir(parents=True)
     index.write_text("forged")
     with pytest.raises(SourceFailed, match=r"Packages\.xz does not have the digest"):
+        ensure()
+
+    # To a later drkit, today's signed release is a replayed one.
+    monkeypatch.setattr("drkit.node_runtime.debian_mirror._OLDEST_POINT_RELEASES", {SUITE: (13, 100)})
+    with pytest.raises(SourceFailed, match=r"InRelease is refused: expected Debian 13\.100 or later"):
         ensure()
 
 
