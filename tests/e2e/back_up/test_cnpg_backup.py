@@ -67,13 +67,10 @@ def test_added_removed_and_missing_databases_are_reported(cluster_site: Site, sh
     back_up(cluster_site)
     shop.sql("postgres", "drop database doomed", "alter database old_name rename to new_name")
     first = back_up(cluster_site)
-    [new] = [warning for warning in first["warnings"] if warning.startswith("new since")]
     [removed] = [warning for warning in first["warnings"] if warning.startswith("removed since")]
-    assert (f"{PREFIX}new_name" in new, f"{PREFIX}old_name" in removed, f"{PREFIX}doomed" in removed) == (
-        True,
-        True,
-        True,
-    )
+    assert f"{PREFIX}old_name" in removed
+    assert f"{PREFIX}doomed" in removed
+    assert find_source(first, f"{PREFIX}new_name")["status"] == "ok"
     restored = cluster_site.run("extract", "--only", f"{PREFIX}doomed", "--output", "kept", "--json").json()
     assert restored["files"], "a dropped database should stay restorable until it is pruned"
     shop.sql("postgres", "drop database new_name")
@@ -93,7 +90,7 @@ def test_added_removed_and_missing_databases_are_reported(cluster_site: Site, sh
         f"database/{NAMESPACE}/none": f"CloudNativePG cluster {NAMESPACE}/none not found",
         f"{PREFIX}never": f"{NAMESPACE}/pair has no database never",
     }
-    assert any(warning.startswith("new since") and f"{PREFIX}later" in warning for warning in second["warnings"])
+    assert find_source(second, f"{PREFIX}later")["status"] == "ok"
     assert any(warning.startswith("removed since") and f"{PREFIX}shop" in warning for warning in second["warnings"])
     shop.sql("postgres", "drop database later")
 

@@ -216,7 +216,7 @@ def archive_the_wal(world: World, machine: AdminMachine) -> None:
 
 
 def turn_everything_on(world: World, machine: AdminMachine) -> None:
-    """Add WAL archiving, a volume, a patch and drills, and let the CronJobs become due."""
+    """Add WAL archiving, a patch and drills, and let the CronJobs become due."""
     for name in DRILLS:
         scenario = yaml.safe_load((bundled_dir("chaos") / f"{name}.yaml").read_text().replace(" on:", ' "on":'))
         scenario["faults"][0]["duration"] = 5
@@ -230,7 +230,6 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
     changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
     changes |= {("drills", key): value for key, value in drills.items()}
     changes[("databases",)] = [{"cnpg": "postgres/main-db", "continuous": True}]
-    changes[("volumes",)] = [*read_config(machine)["volumes"], {"claim": CLAIM}]
     changes[("patches",)] = [_PATCH]
     changes[("health",)] = [{"url": f"http://docfast.{world.topology.zone}/health"}]
     changes[("schedule",)] = {"harden": "* * * * *", "prune": now, "verify_deep": now, "drills": now}

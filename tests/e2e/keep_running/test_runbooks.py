@@ -32,6 +32,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
 
 DATABASE = "postgres/main-db"
+UNCOVERED_VOLUME = "docfast/hostpath_srv_cache"
 
 
 @pytest.fixture(scope="module")
@@ -144,13 +145,13 @@ def test_points_are_recovered_with_the_key_after_losing_the_drkit_machine(runboo
 
     key = take_recovery_key(runbook_lab.config.parent, runbook_lab.directory)
     pasted = {command: f"{command} --recovery-key {key}" for command in ("keys open", "keys check")}
-    page = fill_in(pages()["drkit-machine-lost"], pasted)
+    page = fill_in(pages()["drkit-machine-lost"], pasted | {"~/.config": "$XDG_CONFIG_HOME"})
     existing_ids = {point["id"] for point in finish(runbook_lab.shell("drkit points --json")).json()["points"]}
     assert existing_ids
 
     runbook_lab.config.unlink()
     try:
-        _, points = (finish(runbook_lab.shell(block.text)).out for block in page.blocks)
+        _, points = (runbook_lab.run_block(block).out for block in page.blocks)
         assert "opens every vault" in points
         assert {point for point in existing_ids if point in points} == existing_ids
     finally:
@@ -170,14 +171,8 @@ def test_incomplete_point_is_used_only_when_accepted(runbook_lab: RunbookLab) ->
 
 
 def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: RunbookLab) -> None:
-    """The last test in this file restores this backup."""
+    """A ``hostPath`` that is a single file gets no backup. The last test in this file restores this point."""
     original = runbook_lab.config.read_text()
-    claim = {
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": {"name": "cache", "namespace": "docfast"},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}},
-    }
     web = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "deployment", "docfast", "-o", "json"))
     container = {
         **{key: web["spec"]["template"]["spec"]["containers"][0][key] for key in ("name", "image")},
@@ -187,7 +182,7 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
     pod = {
         "containers": [container],
         "tolerations": web["spec"]["template"]["spec"].get("tolerations", []),
-        "volumes": [{"name": "cache", "persistentVolumeClaim": {"claimName": "cache"}}],
+        "volumes": [{"name": "cache", "hostPath": {"path": "/srv/cache", "type": "FileOrCreate"}}],
         "terminationGracePeriodSeconds": 0,
     }
     labels = {"app": "cache"}
@@ -202,8 +197,7 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
         },
     }
 
-    for obj in (claim, deployment):
-        runbook_lab.kubectl("apply", "-f", "-", stdin=json.dumps(obj))
+    runbook_lab.kubectl("apply", "-f", "-", stdin=json.dumps(deployment))
     runbook_lab.kubectl("-n", "docfast", "rollout", "status", "deployment", "cache", "--timeout=120s")
 
     # Use separate vaults, so that the other restores do not have to accept an empty volume.
@@ -215,8 +209,7 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
     result = finish(runbook_lab.shell("XDG_STATE_HOME=$PWD/with-volume drkit backup --config with-volume.yaml --json"))
     assert result.status == 0, f"{result.out}\n{result.err}"
 
-    for obj in (deployment, claim):
-        runbook_lab.kubectl("delete", "-f", "-", stdin=json.dumps(obj))
+    runbook_lab.kubectl("delete", "-f", "-", stdin=json.dumps(deployment))
 
 
 def test_lost_cluster_is_restored_and_dns_can_be_reverted(runbook_lab: RunbookLab) -> None:
@@ -271,8 +264,8 @@ def test_workload_starts_with_an_empty_volume_only_when_accepted(runbook_lab: Ru
     shutil.copy(runbook_lab.directory / "with-volume.yaml", runbook_lab.config)
     refused = finish(runbook_lab.shell(f"drkit restore --to {TARGET}"))
     assert refused.status == 16, refused
-    assert "docfast/cache" in refused.err
+    assert UNCOVERED_VOLUME in refused.err
     output, _ = run_runbook(runbook_lab, "volumes-without-backup")
-    assert "docfast/cache" in output
+    assert UNCOVERED_VOLUME in output
     until(runbook_lab.serves_all_documents, 120, 1)
     runbook_lab.config.write_text(original)

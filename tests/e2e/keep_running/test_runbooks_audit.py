@@ -253,7 +253,7 @@ def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) ->
 
 @pytest.mark.parametrize("page", ["backup-is-late", "jobs-not-running", "not-backed-up", "not-verified", "vault-down"])
 def test_alert_runbook_ends_with_the_cluster_status(runbook_lab: RunbookLab, page: str) -> None:
-    assert "main-db" in run_runbook(runbook_lab, page)[-1]
+    assert re.search("the last .* of rows", run_runbook(runbook_lab, page)[-1])
 
 
 def test_failed_drill_runbook_reports_and_repeats_the_drill(runbook_lab: RunbookLab) -> None:

@@ -212,4 +212,4 @@ def assert_provisioned(owner: Owner) -> None:
 
     report = (owner.directory / f"state/drkit/reports/{TARGET}/{restore}.txt").read_text()
     assert "192.0.2.7" in report
-    assert f"update this DNS record manually: shop.example.org A {owner.lab['load_balancer']['address']}" in report
+    assert f"set these DNS records: shop.example.org A {owner.lab['load_balancer']['address']}" in report

@@ -74,9 +74,10 @@ def assert_handed_over(lost_cluster: LostCluster) -> None:
 
 def test_rehearsal_restores_the_data_and_keeps_cronjobs_suspended(lost_cluster: LostCluster) -> None:
     with lost_cluster.spares():
-        report = lost_cluster.restore("--mode", "manifests", "--for", "1h", command="rehearse --keep")
-        assert report["verified"] is True
-        until(lost_cluster.serves_all_documents, 240, 1)
+        record = lost_cluster.restore("--mode", "manifests", "--for", "1h", command="rehearse --keep")
+        assert f"database/{DATABASE}/docfast" in record["verified"]
+        until(lost_cluster.serves_all_documents_inside, 240, 1)
+        assert not lost_cluster.serves_all_documents(), "the isolation admits only SSH"
         assert {job["metadata"]["name"]: job["spec"]["suspend"] for job in lost_cluster.items("cronjobs")} == {
             "often": True
         }

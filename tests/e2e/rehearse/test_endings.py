@@ -34,8 +34,8 @@ def test_servers_are_removed_after_ctrl_c_and_after_a_damaged_backup(owner: Site
         init(owner, server)
         production = set(backend.running)
 
-        interrupted = owner.start("rehearse")
-        assert any(line.startswith("files ") for line in interrupted.stderr or ())
+        interrupted = owner.start("rehearse", "--verbose")
+        assert any("files k3s" in line and ": done" in line for line in interrupted.stderr or ())
         interrupted.send_signal(signal.SIGINT)
         assert finish(interrupted).status == 130
         assert set(backend.running) == production

@@ -129,8 +129,11 @@ class LostCluster:
 
     def kubectl(self, *words: str) -> CommandResult:
         """Run kubectl on the first new server."""
+        return self._run_on_server("k3s", "kubectl", *words)
+
+    def _run_on_server(self, *words: str) -> CommandResult:
         hosts = str(self.site.path / "spare_hosts")
-        return run_ssh(self.lab["ssh"]["key"], hosts, f"root@{self.address()}", "k3s", "kubectl", *words)
+        return run_ssh(self.lab["ssh"]["key"], hosts, f"root@{self.address()}", *words)
 
     def items(self, kind: str, *words: str) -> list[dict[str, Any]]:
         """Return all objects of a kind in the new cluster."""
@@ -142,6 +145,14 @@ class LostCluster:
 
     def serves_all_documents(self) -> bool:
         return all(self.fetch_document(key) == f"{text}\n" for key, text in self.documents.items())
+
+    def serves_all_documents_inside(self) -> bool:
+        """Request the documents from the first new server, which a rehearsal's isolation admits."""
+        host = f"Host:docfast.{self.lab['dns']['zone']}"
+        urls = [f"http://{self.address(1)}/documents/{key}" for key in self.documents]
+
+        result = self._run_on_server("curl", "--fail-early", "--max-time", "8", "--header", host, *urls)
+        return result.out.splitlines() == list(self.documents.values())
 
 
 @contextmanager
