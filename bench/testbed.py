@@ -15,8 +15,8 @@ from bench.meter import Meter
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.sources.postgres.client import programs
-from drkit.vault.borg import find_borg
 from drkit_lab import postgres as lab_postgres
+from drkit_lab.packages import find_borg
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 

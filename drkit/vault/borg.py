@@ -84,24 +84,6 @@ _NEARLY_FULL_BYTES = 64 * 1024**2
 """A disk with less free space counts as full. Some is always left: Borg removes its temporary files after a failure."""
 
 
-def find_borg() -> str:
-    """Return the path of the ``borg`` installed with drkit, or else of the one on the PATH.
-
-    Raises:
-        PreflightFailed: Borg is not installed.
-    """
-    bundled = Path(sys.executable).parent / "borg"
-    if bundled.exists():
-        return str(bundled)
-
-    path = shutil.which("borg")
-    if path is None:
-        raise errors.PreflightFailed(
-            "borg is not installed", "install borgbackup 1.4 (it comes with drkit's own dependencies)"
-        )
-    return path
-
-
 def default_encryption() -> str:
     """Return the encryption mode of repositories that this machine creates."""
     try:

@@ -15,6 +15,7 @@ import functools
 import hashlib
 import os
 import shutil
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -149,6 +150,24 @@ def ensure_etcd() -> dict[str, Path]:
 def debian_mirror() -> str | None:
     """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
     return apt_mirror()
+
+
+def find_borg() -> str:
+    """Return the path of the ``borg`` installed with drkit, or else of the one on the PATH.
+
+    Raises:
+        PreflightFailed: Borg is not installed.
+    """
+    bundled = Path(sys.executable).parent / "borg"
+    if bundled.exists():
+        return str(bundled)
+
+    path = shutil.which("borg")
+    if path is None:
+        raise PreflightFailed(
+            "borg is not installed", "install borgbackup 1.4 (it comes with drkit's own dependencies)"
+        )
+    return path
 
 
 def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path | None = None) -> Path:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import pwd
 import secrets
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,7 +16,7 @@ from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.programs import START_SECONDS, unprivileged_user, wait_until_ready
+from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
 from drkit_lab.packages import POSTGRESQL_MAJOR
 from drkit_lab.ports import free_port
 
@@ -118,6 +120,17 @@ def server(
         yield instance
     finally:
         process.stop(postgres, grace_period=5.0)
+
+
+def unprivileged_user() -> str | None:
+    """Return the user to run PostgreSQL as if this process is root, which PostgreSQL refuses; otherwise ``None``."""
+    if os.geteuid() != 0:
+        return None
+
+    try:
+        return pwd.getpwnam("postgres").pw_name
+    except KeyError:
+        return "nobody"
 
 
 def _initdb(instance: LabPostgres, home: Path, user: str | None) -> None:

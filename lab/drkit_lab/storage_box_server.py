@@ -22,8 +22,8 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.waiting import poll
-from drkit.vault.borg import find_borg
 from drkit_lab.image_recipes import RECIPES_DIRECTORY
+from drkit_lab.packages import find_borg
 from drkit_lab.ports import free_port
 
 BANNER = "drkit lab: a stand-in for a Storage Box"

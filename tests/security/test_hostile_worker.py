@@ -22,7 +22,8 @@ from drkit.sources.volumes.claims import HOSTNAME_LABEL, node_names
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.job import VolumeMounts, build_job
 from drkit.sources.volumes.repository_routes import RelayedRoute
-from drkit.vault.borg import BorgVault, find_borg
+from drkit.vault.borg import BorgVault
+from drkit_lab.packages import find_borg
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.restore.step_runner import make_config
 from tests.support.tcp_proxy import CuttingProxy

@@ -181,12 +181,11 @@ class KubeApi(Protocol):
         """
         ...
 
-    def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
+    def delete(self, path: str, *, uid: str = "", grace: int | None = None) -> bool:
         """Delete an object and return whether it existed. Does not wait for finalizers.
 
         Args:
             uid: if set, an object with another UID is kept and counts as missing.
-            orphan: keep the object's dependents.
             grace: overrides a pod's grace period, in seconds. 0 removes the pod without waiting for its kubelet.
         """
         ...

@@ -205,11 +205,11 @@ class HttpApi:
     def patch(self, path: str, patch: Object) -> Object:
         return self._mutate("PATCH", path, patch, query={"fieldManager": FIELD_MANAGER}, content_type=_MERGE)
 
-    def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
+    def delete(self, path: str, *, uid: str = "", grace: int | None = None) -> bool:
         options: Object = {
             "kind": "DeleteOptions",
             "apiVersion": "v1",
-            "propagationPolicy": "Orphan" if orphan else "Background",
+            "propagationPolicy": "Background",
         }
         if grace is not None:
             options["gracePeriodSeconds"] = grace

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.base import IsSet, Items, LabelSelector, ObjectView, Strings, View, api_resource, at
+from drkit.cluster.views.base import Items, LabelSelector, ObjectView, Strings, View, api_resource, at
 from drkit.cluster.views.pods import PodView
 from drkit.common.values import Ref
 
@@ -60,11 +60,10 @@ class EnvSource(View):
 
 
 class PodVolume(View):
-    """A volume and the name of the object behind it. As an entry of ``volume_mounts``, it has only a ``name``."""
+    """A volume and the name of the object behind it."""
 
     name: str = ""
     claim: str = at("persistentVolumeClaim.claimName", default="")
-    ephemeral: IsSet = False
     secret: str = at("secret.secretName", default="")
     config_map: str = at("configMap.name", default="")
 
@@ -80,7 +79,6 @@ class ContainerView(View):
     env: Items[EnvVariable] = ()
     env_from: Items[EnvSource] = ()
     ports: Items[ContainerPort] = ()
-    volume_mounts: Items[PodVolume] = ()
     readiness_probe: KubeletProbe | None = None
     liveness_probe: KubeletProbe | None = None
 

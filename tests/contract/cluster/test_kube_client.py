@@ -123,14 +123,12 @@ def test_patch_with_a_stale_resource_version_is_refused(api: KubeApi) -> None:
     assert api.get(path)["data"] == {"a": "1"}
 
 
-@pytest.mark.parametrize(("orphan", "grace"), [(False, None), (True, None), (False, 0)])
-def test_delete_returns_whether_the_object_existed(api: KubeApi, *, orphan: bool, grace: int | None) -> None:
+@pytest.mark.parametrize("grace", [None, 0])
+def test_delete_returns_whether_the_object_existed(api: KubeApi, grace: int | None) -> None:
     path = CONFIG_MAPS.object_path(NAME, "deleted")
     api.apply(path, config_map("deleted"), dry_run=False)
-    assert api.delete(path, orphan=orphan, grace=grace)
-    while "deleted" in [obj["metadata"]["name"] for obj in items(api, CONFIG_MAPS.path)]:
-        pass  # wait for the server's orphan finalizer
-    assert not api.delete(path, orphan=orphan, grace=grace)
+    assert api.delete(path, grace=grace)
+    assert not api.delete(path, grace=grace)
 
 
 def test_delete_respects_the_uid_precondition(api: KubeApi) -> None:

@@ -57,8 +57,8 @@ class KillableApi(HttpApi):
     def patch(self, path: str, patch: Object) -> Object:
         return self._counted(lambda: super(KillableApi, self).patch(path, patch))
 
-    def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
-        return self._counted(lambda: super(KillableApi, self).delete(path, uid=uid, orphan=orphan, grace=grace))
+    def delete(self, path: str, *, uid: str = "", grace: int | None = None) -> bool:
+        return self._counted(lambda: super(KillableApi, self).delete(path, uid=uid, grace=grace))
 
     def _counted(self, send: Callable[[], _Answer]) -> _Answer:
         self._remaining -= 1

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drkit.vault.borg import find_borg
+from drkit_lab.packages import find_borg
 from tests.support.volume_site import create_unusual_files
 from tests.support.waiting import until
 

@@ -24,9 +24,10 @@ from drkit.service.status.vault_keys import read_key_findings
 from drkit.setup.key_rotation import replace_passphrase
 from drkit.sources.kinds import linked_kind_of
 from drkit.vault.base import Archive
-from drkit.vault.borg import BORG, BorgVault, KeySlot, find_borg
+from drkit.vault.borg import BORG, BorgVault, KeySlot
 from drkit.vault.points.archive_names import new_point_id
 from drkit.verify.run import VerifyRequest, verify
+from drkit_lab.packages import find_borg
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
 from tests.support.clocks import ManualClock
 from tests.support.vault.retention import only_periods

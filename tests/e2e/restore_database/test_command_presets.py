@@ -30,7 +30,6 @@ from tests.support.vault.verify_source import ContentReport
 pytestmark = pytest.mark.slow
 
 
-FILE_TOOLS = ("sleep", "mkfifo", "chmod", "mv", "sync", "sed")
 REVERTED = "the previous data is in place"
 SHOP = r"""
 CREATE DATABASE `my shop` CHARACTER SET utf8mb4; USE `my shop`;

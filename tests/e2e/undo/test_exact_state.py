@@ -27,7 +27,6 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-SETTINGS = f"{WIKI}/configmaps/settings"
 LOGIN = f"{WIKI}/secrets/login"
 ALL_KINDS = ("manifests", "volumes", "command", "database", "globals")
 CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"

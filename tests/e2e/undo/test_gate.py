@@ -41,7 +41,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 
 ALL_KINDS = ("database", "globals", "manifests", "volumes", "command")
 METRICS_CLAIM = "data-prometheus-0"
-WEB = f"{DEPLOYMENTS}/web"
 
 
 @pytest.fixture(scope="module")

@@ -21,8 +21,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from drkit.common import process
-from drkit.vault.borg import BORG, find_borg
+from drkit.vault.borg import BORG
 from drkit.vault.borg_command import SETTINGS
+from drkit_lab.packages import find_borg
 
 _DIRECTORY = Path(__file__).parent
 _SERVER = (str(_DIRECTORY / "server.py"),)

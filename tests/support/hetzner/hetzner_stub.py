@@ -26,7 +26,6 @@ class Api(ThreadingHTTPServer):
         self.queued_errors: dict[str, list[tuple[int, str]]] = {}
         """Queued errors by path, one per request: the HTTP status and the API's error code."""
         self.request_counts: Counter[str] = Counter()
-        self.post_count = 0
 
     @property
     def endpoint(self) -> str:
@@ -51,7 +50,6 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         """Reject every request: as forbidden for the read-only token, otherwise as invalid."""
         self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        self.server.post_count += 1
         if self.headers["Authorization"] == f"Bearer {READ_ONLY_TOKEN}":
             self._send_error(403, "forbidden")
         elif self.headers["Authorization"]:

@@ -35,7 +35,7 @@ from drkit.vault.points import signing
 from drkit.vault.points.catalog import Catalog
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.ports import free_port
-from drkit_lab.postgres import LabPostgres
+from drkit_lab.postgres import LabPostgres, unprivileged_user
 from tests.support.site import Site
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
@@ -113,7 +113,7 @@ class Shop:
     def start_standby(self) -> LabPostgres:
         """Start a standby that receives nothing after its base backup."""
         data = self.home / "standby"
-        user = programs.unprivileged_user()
+        user = unprivileged_user()
         standby = replace(self.server, port=free_port())
 
         with libpq_environment(self.server.dsn("shop")) as (env, _):

@@ -41,6 +41,7 @@ from drkit.sources.postgres.wal.streams import configured_streams
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points import signing
 from drkit.vault.site import Site
+from drkit_lab.postgres import unprivileged_user
 from tests.support.postgres import versions
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
@@ -70,7 +71,7 @@ class ServerHistory:
         self.vaults = {name: MemoryVault(name) for name in ("databases", "wal")}
         self.archiver: WalArchiver | None = None
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
-        self._user = programs.unprivileged_user()
+        self._user = unprivileged_user()
         self._numbers = itertools.count()
 
         if self._user:

@@ -10,9 +10,9 @@ from pathlib import Path
 from drkit.cluster.sql.connection import Dsn, libpq_environment
 from drkit.common import process
 from drkit.drill.probes.database import DATABASE
-from drkit.sources.postgres.client.programs import unprivileged_user, wait_until_ready
+from drkit.sources.postgres.client.programs import wait_until_ready
 from drkit_lab.ports import free_port
-from drkit_lab.postgres import LabPostgres
+from drkit_lab.postgres import LabPostgres, unprivileged_user
 
 
 @contextmanager

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import os
-import pwd
 import re
 import subprocess
 from collections.abc import Collection, Iterable
@@ -199,17 +198,6 @@ def version_output(path: Path) -> str:
         return ""
 
     return result.stdout.decode(errors="replace")
-
-
-def unprivileged_user() -> str | None:
-    """Return the user to run PostgreSQL as if drkit is root, which PostgreSQL refuses; otherwise ``None``."""
-    if os.geteuid() != 0:
-        return None
-
-    try:
-        return pwd.getpwnam("postgres").pw_name
-    except KeyError:
-        return "nobody"
 
 
 def wait_until_ready(dsn: Dsn, server: subprocess.Popen[bytes], log: Path) -> None:

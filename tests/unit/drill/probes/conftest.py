@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from drkit.drill.probes.database import DATABASE, SETUP_STATEMENTS, TABLE
-from drkit.sources.postgres.client.programs import unprivileged_user
 from drkit_lab import postgres
-from drkit_lab.postgres import LabPostgres
+from drkit_lab.postgres import LabPostgres, unprivileged_user
 from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.drill.probe_clients import TLS_NAME
 

@@ -15,7 +15,6 @@ ROLES = resource("clusterroles", "ClusterRole", "rbac.authorization.k8s.io", nam
 DEFINITIONS = resource(
     "customresourcedefinitions", "CustomResourceDefinition", "apiextensions.k8s.io", namespaced=False
 )
-SECRETS = resource("secrets", "Secret")
 PACKAGED = "https://%{KUBERNETES_API}%/static/charts/traefik-27.0.201+up27.0.2.tgz"
 OWN = parse_k3s_components(
     [{"metadata": {"namespace": "kube-system", "name": "coredns"}}],
