@@ -20,6 +20,7 @@ from typing import NamedTuple
 from drkit.backup.prepare_vaults import ABANDONED_AFTER
 from drkit.common import state
 from drkit.common.errors import DrkitError, NoRepository, VaultLocked, VerificationFailed
+from drkit.common.phases import Phase
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import first_lines
@@ -217,29 +218,32 @@ def _prune_beside_vault(
     accepted = recorded_archives(vault, site.slug).read().accepted
     failures: list[DrkitError] = []
     freed = []
-    for repository, source in sources.items():
-        kept = _archives(after.get(repository, ()))
-        released = unfinished.get(repository, set()) - {linked.archive for linked in kept}
-        needed = {archive for archive in kept if not is_accepted_loss(archive, accepted)}
+    with Phase(reporter, f"vault {name}: pruning the volumes", len(sources)) as phase:
+        for repository, source in sources.items():
+            kept = _archives(after.get(repository, ()))
+            released = unfinished.get(repository, set()) - {linked.archive for linked in kept}
+            needed = {archive for archive in kept if not is_accepted_loss(archive, accepted)}
 
-        try:
-            _require_no_transfers(site)
-            freed_bytes = _prune_repository(vault.linked(repository), source, needed, released, now, reporter)
-            freed.append(freed_bytes)
-            unfinished.pop(repository, None)
+            try:
+                _require_no_transfers(site)
+                freed_bytes = _prune_repository(
+                    vault.linked(repository), source, needed, released, now, reporter, phase
+                )
+                freed.append(freed_bytes)
+                unfinished.pop(repository, None)
 
-            may_delete = freed_bytes is not None
-            if may_delete and not kept:
-                _remove_if_empty(site, vault, repository, reporter)
-        except VaultLocked:
-            reporter.note(f"{source}: its repository is in use, and is pruned the next time")
-        except NoRepository as error:
-            if needed:
+                may_delete = freed_bytes is not None
+                if may_delete and not kept:
+                    _remove_if_empty(site, vault, repository, reporter)
+            except VaultLocked:
+                reporter.note(f"{source}: its repository is in use, and is pruned the next time")
+            except NoRepository as error:
+                if needed:
+                    failures.append(error)
+                elif not kept:
+                    _forget_repository(site, vault, repository)
+            except DrkitError as error:
                 failures.append(error)
-            elif not kept:
-                _forget_repository(site, vault, repository)
-        except DrkitError as error:
-            failures.append(error)
 
     record.write({repository: names for repository, names in unfinished.items() if repository in sources})
     return _PrunedRepositories(freed, failures)
@@ -273,6 +277,7 @@ def _prune_repository(
     released: Collection[str],
     now: datetime,
     reporter: Reporter,
+    phase: Phase,
 ) -> int | None:
     with acquire_vault_lock(repository, "drkit prune", 0, reporter):
         present = _list_archive_ids(repository)
@@ -285,14 +290,14 @@ def _prune_repository(
             now=now,
         )
         if expired:
-            with reporter.task(f"{source}: removing {len(expired)} archives"):
+            with phase.extra_step(f"{source}: removing {len(expired)} archives", f"the pruning of {source}"):
                 repository.delete(expired)
 
             # Another machine may have deleted archives in the meantime, and compaction would make that final.
             _require_present(source, needed, _list_archive_ids(repository))
 
         # An earlier prune may have deleted archives without freeing their space: it was interrupted, or append-only.
-        with reporter.task(f"{source}: compacting"):
+        with phase.step(f"{source}: compacting", f"free the space of {source}"):
             return repository.compact()
 
 

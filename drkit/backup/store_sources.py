@@ -36,6 +36,7 @@ from drkit.common.errors import (
     VaultFull,
     VaultUnreachable,
 )
+from drkit.common.phases import Phase
 from drkit.common.progress import Reporter, Task, unexpected_error
 from drkit.common.retries import Backoff, retry
 from drkit.common.text_format import first_lines, join_truncated, shorten
@@ -103,6 +104,7 @@ class VaultWriter:
         self._sources = sources
         self._clock = clock
         self._reporter = reporter
+        self._phase = Phase(reporter, f"backing up to vault {vault.name}", len(sources))
         self._opener = SourceOpener(sources, source_locks, clock, self._prepare, config)
 
         self._entries: dict[str, SourceEntry] = {}
@@ -142,7 +144,7 @@ class VaultWriter:
         """Store all sources and return an entry for each, stored or failed, unless ``_reason_to_omit`` applies."""
         self.attempted = True
 
-        with closing(self._opener):
+        with self._phase, closing(self._opener):
             for position in range(len(self._sources)):
                 self._back_up_with_retries(position)
 
@@ -177,7 +179,7 @@ class VaultWriter:
             self._reporter.note(f"{label}: {message}")
 
         try:
-            with self._reporter.task(label) as task:
+            with self._phase.step(label, f"back up {label}") as task:
                 retry(partial(self._back_up, position, task), partial(self._backoff_for, source), report=note)
         except _SOURCE_ERRORS as error:
             self._give_up_source(source, error, started)
@@ -270,8 +272,9 @@ class VaultWriter:
 
         files = {_path_in_shared_archive(small.source): small.content for small in sources}
         sizes = [len(content) for content in files.values()]
+        place = f"vault {self.vault.name}"
         try:
-            with self._reporter.task(f"storing small sources in vault {self.vault.name}") as task:
+            with self._phase.extra_step(f"storing small sources in {place}", f"the upload to {place}") as task:
                 stored = retry(partial(self._store_files, files), source_backoff, report=self._reporter.note)
                 task.update(sum(sizes))
         except DrkitError as error:

@@ -21,6 +21,7 @@ from drkit.common import process, watchdog
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository, SourceFailed, SourceInterrupted, VaultConnectionLost
 from drkit.common.isolated_work import run_isolated
+from drkit.common.phases import Phase
 from drkit.common.progress import Reporter, Task
 from drkit.common.retries import INTERRUPTION, Backoff, retry
 from drkit.common.waiting import poll
@@ -41,7 +42,8 @@ _STABLE_SECONDS = 600.0
 def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporter: Reporter) -> Iterator[Transfers]:
     """Transfer the linked sources during the block. A signal or an error in the block interrupts them."""
     linked = [source for source in sources if isinstance(source, LinkedSource)]
-    transfers = Transfers(site, clock, reporter)
+    phase = Phase(reporter, "backing up the volumes", sum(len(source.vaults) for source in linked))
+    transfers = Transfers(site, clock, reporter, phase)
 
     vaults = dict.fromkeys(vault for source in linked for vault in source.vaults)
     repository_names: dict[str, dict[str, str]] = {}
@@ -49,7 +51,7 @@ def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporte
         in_vault = [source for source in linked if vault in source.vaults]
         repository_names[vault] = transfers.register_repositories(vault, in_vault)
 
-    with process.thread_pool(max(1, len(linked)), "transfer") as pool:
+    with phase, process.thread_pool(max(1, len(linked)), "transfer") as pool:
         for source in linked:
             usable_vaults = [vault for vault in source.vaults if repository_names[vault]]
             repositories = {vault: repository_names[vault][source.name] for vault in usable_vaults}
@@ -61,10 +63,11 @@ def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporte
 class Transfers:
     """The running transfers of one backup. Each source has a thread, in which it waits for its turn."""
 
-    def __init__(self, site: Site, clock: Clock, reporter: Reporter) -> None:
+    def __init__(self, site: Site, clock: Clock, reporter: Reporter, phase: Phase) -> None:
         self._site = site
         self._clock = clock
         self._reporter = reporter
+        self._phase = phase
 
         self._space = VaultSpace(site.config)
 
@@ -132,7 +135,7 @@ class Transfers:
     def _store_in(self, source: Source, vault: str, repository: str) -> Source:
         started = self._clock.now()
         try:
-            with self._reporter.task(_label(source, vault)) as task:
+            with self._phase.step(_label(source, vault), f"send {source.name} to vault {vault}") as task:
                 transfer = self._transfer_with_retries(source, vault, repository, task)
                 task.update(transfer.size)
         except DrkitError as error:

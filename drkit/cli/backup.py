@@ -26,7 +26,7 @@ from drkit.cli.common import (
 from drkit.cli.download_prompt import offers_downloads
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import UsageError
-from drkit.common.text_format import format_size, printable
+from drkit.common.text_format import format_size, join_truncated, printable
 
 if TYPE_CHECKING:
     from drkit.backup.create_point import ManualBackup
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from drkit.browse.inspect_points import PublicDescriptor
 
 _MAX_NOTE_LENGTH = 200
+_MAX_NAMED = 5
 
 
 class BackupScope(StrEnum):
@@ -204,6 +205,8 @@ def _print_sources(point: PublicDescriptor) -> None:
 
 
 def _print_totals(point: PublicDescriptor) -> None:
+    from drkit.sources.kinds import content_of
+
     # A source has an entry for each of its vaults, but counts only once.
     names = {source.name for source in point.sources}
     complete_sizes = {source.name: source.size for source in point.sources if source.ok}
@@ -211,3 +214,6 @@ def _print_totals(point: PublicDescriptor) -> None:
     total = format_size(sum(complete_sizes.values()))
     added = format_size(sum(source.added for source in point.sources if source.stored))
     print_line(f"backed up {len(complete_sizes)} of {len(names)} sources: {total}, {added} new in the vaults")
+
+    if with_data := [name for name in complete_sizes if content_of(name)]:
+        print_line(printable(f"your data: {join_truncated(with_data, _MAX_NAMED)}"))

@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from drkit.verify.run import VerifyReport, VerifyRequest
 
 
-_MAX_LISTED = 18
-"""If there are more checks, those that have passed are only counted."""
 _STATUS_WIDTH = 6
 _UPGRADE_STATUS_WIDTH = 9
 _UPGRADE_SUMMARY_BY_EXIT_CODE = {
@@ -178,9 +176,9 @@ def _print_report(report: VerifyReport) -> None:
     warnings = _warnings_by_subject(report)
 
     listed = checks
-    if len(checks) > _MAX_LISTED and not is_verbose():
+    if not is_verbose():
         listed = [check for check in checks if check.problems or check.subject in warnings]
-        print_line(f"ok    {len(checks) - len(listed)} checks; --verbose lists them")
+        print_line(f"ok    {len(checks) - len(listed)} of {len(checks)} checks; --verbose lists them")
 
     for check in listed:
         _print_check(check.subject, check.problems, warnings.get(check.subject, []))

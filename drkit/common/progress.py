@@ -200,7 +200,7 @@ class Reporter(Protocol):
         """Report a task for the duration of a ``with`` block.
 
         Args:
-            step: for one of many steps, what the user sees while it runs. Only ``--verbose`` reports its end.
+            step: for a minor step, what the user sees while it runs. Only ``--verbose`` reports its end.
         """
         ...
 
@@ -365,7 +365,7 @@ class TerminalReporter:
     def __exit__(self, *_: object) -> None:
         if self._progress is not None:
             _drawing.remove(self)
-            self._progress.stop()
+            self._progress.live.stop()  # Progress.stop adds an empty line on a dumb terminal
             self._progress = None
 
     @contextmanager
@@ -376,7 +376,7 @@ class TerminalReporter:
             yield
             return
 
-        progress.stop()
+        progress.live.stop()
         try:
             yield
         finally:

@@ -31,6 +31,7 @@ from drkit.common.errors import (
     VaultLocked,
     VerificationFailed,
 )
+from drkit.common.phases import Phase
 from drkit.common.progress import Reporter, Task
 from drkit.common.text_format import format_size
 from drkit.common.values import Timestamp, Value
@@ -299,20 +300,22 @@ class _CopyRun:
 
         return due
 
-    def _copy_point(self, catalog: Catalog, point: Point, sources: Iterable[SourceEntry]) -> None:
+    def _copy_point(self, catalog: Catalog, point: Point, sources: Sequence[SourceEntry]) -> None:
         upload = self._start(point.id)
         descriptor = open_descriptor(point, self._site.vaults, self._site.verifier)
         entries = SourceArchives(point.usable(descriptor.sources))
-        contents = _PointContents(self._site, point, upload, self._reporter, self._copy.name)
+        phase = Phase(self._reporter, f"copying {point.id} to {self._copy.name}", len(sources))
+        contents = _PointContents(self._site, point, upload, phase, self._copy.name)
 
         volumes_last = sorted(sources, key=lambda source: source.linked is not None)
-        for source in volumes_last:
-            try:
-                entries.with_fallback(partial(contents.add_source, entries, source.name), self._reporter.warn)
-            except DrkitError as error:
-                if not error.unreadable or process.is_stopping():
-                    raise
-                self._errors.append(error)  # a source that no vault can supply costs only itself
+        with phase:
+            for source in volumes_last:
+                try:
+                    entries.with_fallback(partial(contents.add_source, entries, source.name), self._reporter.warn)
+                except DrkitError as error:
+                    if not error.unreadable or process.is_stopping():
+                        raise
+                    self._errors.append(error)  # a source that no vault can supply costs only itself
 
         if not contents.sources:
             return
@@ -470,7 +473,7 @@ def _has_configuration(sha256: str, index: CopyIndex) -> bool:
 class _PointContents:
     """Uploads the archives of one point. The public attributes collect the fields of its ``CopyIndex``."""
 
-    def __init__(self, site: Site, point: Point, upload: CopyUpload, reporter: Reporter, copy_name: str) -> None:
+    def __init__(self, site: Site, point: Point, upload: CopyUpload, phase: Phase, copy_name: str) -> None:
         self.sources: list[str] = []
         self.archives: list[CopiedArchive] = []
         self.linked: dict[str, Pieces] = {}
@@ -478,7 +481,7 @@ class _PointContents:
         self._site = site
         self._point = point
         self._upload = upload
-        self._reporter = reporter
+        self._phase = phase
         self._copy_name = copy_name
 
     def add_source(self, entries: SourceArchives, source: str) -> None:
@@ -487,7 +490,7 @@ class _PointContents:
         vault = self._site.vaults[entry.vault]
         name = f"{self._point.id}/{entry.vault}/{archive_names.slug(source)}"
 
-        with self._reporter.task(f"copying {source} to {self._copy_name}") as task:
+        with self._phase.step(f"copying {source} to {self._copy_name}", f"copy {source}") as task:
             # The vault has only a small record of a linked source, so the progress comes from its repository.
             progress = None if entry.linked else task
             with closing(checked_blocks(vault, entry, progress)) as blocks:

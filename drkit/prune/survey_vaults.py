@@ -90,7 +90,7 @@ def survey_vaults(site: Site, reporter: Reporter) -> VaultSurvey:
         # The error keeps its class, and so its exit code, but gets a hint if it had none.
         raise type(problem)(problem.message, problem.hint or MISSING_ARCHIVES_HINT)
 
-    with reporter.task("reading new descriptors"):
+    with reporter.task("reading new descriptors", step="reading the recovery points"):
         recorded, unreadable = _read_records(site, catalog)
 
     return VaultSurvey(

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 
 from drkit.cluster import health_urls
 from drkit.common.errors import RestoreFailed
-from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.providers.base import CREATED, HEALTHY, DesiredLoadBalancer, TargetHealth
 from drkit.restore.fencing import CutoverStep
@@ -20,8 +19,6 @@ from drkit.restore.new_addresses import MovedBalancers, NewAddresses
 from drkit.restore.site_health import NO_HEALTH_URL, patience, unless_data_is_given_up
 from drkit.steps.base import StepCall
 from drkit.target.infrastructure import Infrastructure
-
-_MAX_LISTED = 6
 
 
 class MoveBalancer(CutoverStep):
@@ -70,14 +67,17 @@ def site_balancer(balancers: Sequence[DesiredLoadBalancer]) -> DesiredLoadBalanc
 def _await_targets(call: StepCall, balancer: DesiredLoadBalancer, *, is_early: bool) -> None:
     infrastructure = call.context.shared(Infrastructure)
     seconds = patience(call)
-    shown: set[str] = set()
+    is_announced = False
 
     def read_health() -> tuple[TargetHealth, ...]:
+        nonlocal is_announced
         current = infrastructure.provider.target_health(infrastructure.desired, balancer)
-        listing = join_truncated(unhealthy_targets(current, balancer), _MAX_LISTED)
-        if listing and listing not in shown:
-            shown.add(listing)
-            call.context.reporter.note(f"waiting up to {seconds:.0f} s for load balancer {balancer.name}: {listing}")
+
+        if unhealthy_targets(current, balancer) and not is_announced:
+            is_announced = True
+            subject = f"load balancer {balancer.name} to find the new nodes healthy"
+            call.context.reporter.note(f"waiting up to {seconds:.0f} s for {subject}")
+
         return current
 
     for port in sorted(balancer.dead_ports):

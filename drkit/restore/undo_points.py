@@ -39,7 +39,7 @@ _MAX_LISTED = 5
 
 def choose_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
     """Return a resolved request with the points that have what it names."""
-    with backups.reporter.task("searching the backups"):
+    with backups.reporter.task("search", step="searching the backups"):
         if request.point != LATEST:
             return _with_named_point(backups, request)
         return _with_newest_points(backups, _before_recreation(backups, request))

@@ -52,7 +52,7 @@ def offer_rehearsals(file: Path, budget: float | None, dialog: Dialog) -> Iterat
 
 
 def _offer(file: Path, target: str, budget: float | None, dialog: Dialog) -> Iterator[Finding]:
-    with dialog.working() as progress, progress.task("asking for the price of a rehearsal"):
+    with dialog.working() as progress, progress.task("price", step="asking for the price of a rehearsal"):
         price = forecast_rebuild(open_site(file), target, progress).price
 
     message = f"a rehearsal on new machines costs {price.format(price.amount)} for each started hour"

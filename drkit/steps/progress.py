@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from drkit.common.clock import Clock
+from drkit.common.phases import Reminders
 from drkit.common.progress import Reporter
 from drkit.common.text_format import format_duration
 from drkit.steps.base import Step, StepCategory
@@ -20,8 +21,6 @@ _PHASES = {
     StepCategory.VERIFICATION: "comparing with the backup",
     StepCategory.TRAFFIC: "moving the traffic",
 }
-_FIRST_REMINDER_SECONDS = 20.0
-_LONGEST_SILENCE_SECONDS = 600.0
 
 
 class RestoreProgress:
@@ -32,7 +31,7 @@ class RestoreProgress:
     """
 
     def __init__(self, steps: Sequence[Step], done: Collection[str], reporter: Reporter, clock: Clock) -> None:
-        self._reporter = reporter
+        self._reminders = Reminders(reporter, clock)
         self._clock = clock
 
         self._total = len(steps)
@@ -41,8 +40,6 @@ class RestoreProgress:
         self._numbers: dict[str, int] = {}
 
         self._started_at = clock.monotonic()
-        self._reported_at = self._started_at
-        self._silence = _FIRST_REMINDER_SECONDS
 
     def start(self, step: Step) -> str:
         """Give a step its number, and return a text such as ``step 17 of 49: install k3s (server-1)``."""
@@ -57,27 +54,19 @@ class RestoreProgress:
         return f"step {self._numbers[step.id]} of {self._total}: {sentence}"
 
     def finish(self, step: Step) -> None:
-        """Report the end of the step's phase, if it was the last of it."""
+        """Report the end of the step's phase, if it was the last of it. A plan of one step has no phases."""
         del self._unfinished[step.id]
-        self._silence = _FIRST_REMINDER_SECONDS
+        self._reminders.reset_interval()
 
-        if any(other.category is step.category for other in self._unfinished.values()):
+        phase_continues = any(other.category is step.category for other in self._unfinished.values())
+        if phase_continues or self._total == 1:
             return
 
-        self._reported_at = self._clock.monotonic()
-        elapsed = format_duration(self._reported_at - self._started_at)
+        elapsed = format_duration(self._clock.monotonic() - self._started_at)
         done = self._total - len(self._unfinished)
-        self._reporter.note(f"{_PHASES[step.category]}: done after {elapsed} ({done} of {self._total} steps)")
+        self._reminders.note(f"{_PHASES[step.category]}: done after {elapsed} ({done} of {self._total} steps)")
 
     def remind(self, running: Collection[Step]) -> None:
-        """After a silence, report the step that has been running longest. While none ends, the silences get longer."""
-        now = self._clock.monotonic()
-        if not running or now - self._reported_at < self._silence:
-            return
-
-        oldest = min(running, key=lambda step: self._numbers[step.id])
-        others = f", and for {len(running) - 1} more" if len(running) > 1 else ""
-        self._reporter.note(f"waiting for {self._label(oldest)}{others}")
-
-        self._reported_at = now
-        self._silence = min(2 * self._silence, _LONGEST_SILENCE_SECONDS)
+        """After a silence, report the step that has been running longest."""
+        oldest_first = sorted(running, key=lambda step: self._numbers[step.id])
+        self._reminders.remind([self._label(step) for step in oldest_first])

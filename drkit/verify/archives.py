@@ -49,7 +49,8 @@ from drkit.common.errors import (
     WrongKey,
 )
 from drkit.common.findings import Finding
-from drkit.common.progress import Reporter
+from drkit.common.phases import Phase
+from drkit.common.progress import Reporter, Task
 from drkit.common.values import to_document
 from drkit.config.sections import DATABASES
 from drkit.interfaces.continuous_archive import ContinuousArchive
@@ -78,6 +79,7 @@ from drkit.vault.points.selection import RecoverySet, SelectedSource
 from drkit.vault.site import Site
 from drkit.verify import read_log
 
+_READING = "reading the backups"
 _PARALLEL_READS = 3
 """Several archives are read at once, because starting Borg takes longer than reading most of them."""
 
@@ -136,8 +138,9 @@ class VerifyRun:
         self._check_missing_archives(catalog)
 
         self._selected_vaults = [name for name in self._selected_vaults if not self._is_unused(name, catalog)]
-        for name in self._selected_vaults:
-            self._check_repository(name)
+        with Phase(self._reporter, "checking the vaults", len(self._selected_vaults)) as phase:
+            for name in self._selected_vaults:
+                self._check_repository(name, phase)
 
         if not (catalog.points or self.findings.problems or self.access_errors):
             raise NoSuchPoint("there is no recovery point to verify", "create one: drkit backup")
@@ -235,8 +238,11 @@ class VerifyRun:
 
         return False
 
-    def _check_repository(self, vault: str) -> None:
-        with self._reporter.task(f"borg check of vault {vault}"), self._collect_or_skip(f"vault {vault}"):
+    def _check_repository(self, vault: str, phase: Phase) -> None:
+        with (
+            self._collect_or_skip(f"vault {vault}"),
+            phase.step(f"borg check of vault {vault}", f"check vault {vault}"),
+        ):
             try:
                 self._vaults[vault].check()
             except (VaultFull, VaultReadOnly) as error:
@@ -269,48 +275,50 @@ class VerifyRun:
         selected = [entry for entry in point.available_entries if entry.vault in self._selected_vaults]
         present = {(entry.name, entry.vault) for entry in selected}
         sources = [source for source in descriptor.sources if (source.name, source.vault) in present]
-        self._read_archives(point, sources, descriptor.label)
+        linked = [source for source in sources if source.linked]
 
-        # Of a linked source, the vault has only a record. Its kind reads the data.
-        for source in sources:
-            if source.linked and self._is_intact(source):
+        with Phase(self._reporter, _READING, 1 + len(linked)) as phase:
+            with phase.step(f"reading {point.id}", f"read {point.id}") as task:
+                self._read_archives(point, sources, descriptor.label, task)
+
+            # Of a linked source, the vault has only a record. Its kind reads the data.
+            for source in filter(self._is_intact, linked):
                 label = descriptor.label(source)
-                with self._track_read(point, source, label), self._reporter.task(f"reading {label}") as task:
+                with self._track_read(point, source, label), phase.step(f"reading {label}", f"read {label}") as task:
                     kind_of(source).read(self._vaults[source.vault], source, task)
 
-    def _read_archives(self, point: Point, sources: Sequence[SourceEntry], label: Callable[[SourceEntry], str]) -> None:
+    def _read_archives(
+        self, point: Point, sources: Sequence[SourceEntry], label: Callable[[SourceEntry], str], task: Task
+    ) -> None:
         """Read archives concurrently, and collect the findings in their order."""
         if not sources:
             return
 
-        vaults = ", ".join(sorted({source.vault for source in sources}))
         total_bytes = sum(source.file_size for source in sources)
         bytes_read = [0] * len(sources)  # one counter for each read, so that the threads need no lock
         abandoned = threading.Event()
 
-        with self._reporter.task(f"reading {point.id} in vault {vaults}") as task:
+        def count(index: int, block: bytes) -> None:
+            if abandoned.is_set():
+                raise CancelledError
+            bytes_read[index] += len(block)
+            task.update(sum(bytes_read), total_bytes)
 
-            def count(index: int, block: bytes) -> None:
-                if abandoned.is_set():
-                    raise CancelledError
-                bytes_read[index] += len(block)
-                task.update(sum(bytes_read), total_bytes)
-
-            pool = ThreadPoolExecutor(_PARALLEL_READS, "verify")
-            try:
-                reads = [
-                    pool.submit(stream_archive, self._vaults[source.vault], source, partial(count, index))
-                    for index, source in enumerate(sources)
-                ]
-                for source, read in zip(sources, reads, strict=True):
-                    with self._track_read(point, source, label(source)):
-                        read.result()
-            except KeyboardInterrupt:
-                process.stop_all()
-                raise
-            finally:
-                abandoned.set()  # after an error, this ends the running reads at their next block
-                pool.shutdown(cancel_futures=True)
+        pool = ThreadPoolExecutor(_PARALLEL_READS, "verify")
+        try:
+            reads = [
+                pool.submit(stream_archive, self._vaults[source.vault], source, partial(count, index))
+                for index, source in enumerate(sources)
+            ]
+            for source, read in zip(sources, reads, strict=True):
+                with self._track_read(point, source, label(source)):
+                    read.result()
+        except KeyboardInterrupt:
+            process.stop_all()
+            raise
+        finally:
+            abandoned.set()  # after an error, this ends the running reads at their next block
+            pool.shutdown(cancel_futures=True)
 
     # Routine reads
 
@@ -322,31 +330,43 @@ class VerifyRun:
 
         unreachable = {vault for point in catalog.points for vault in point.unreachable_vaults}
         reachable = [vault for vault in self._selected_vaults if vault not in unreachable]
-        return {vault: self._read_due_in(vault, catalog.points, now) for vault in reachable}
+        due = {vault: self._find_due(vault, catalog.points, now) for vault in reachable}
+        total = sum(len(due[vault]) + len(entries_by_repository(catalog.points, vault)) for vault in reachable)
 
-    def _read_due_in(self, vault: str, points: Sequence[Point], now: datetime) -> read_log.ReadCoverage:
-        period = self._config.vaults[vault].read_every
-        # Both are in seconds. Archives become due before the period ends, so that one failed run leaves none overdue.
-        cycle = period - read_log.lead_time(self._config.schedule)
+        with Phase(self._reporter, _READING, total) as phase:
+            return {vault: self._read_due_in(vault, catalog.points, due[vault], now, phase) for vault in reachable}
 
-        reads_before = read_log.last_reads(points, vault, read_log.load_read_log(self._cluster), now)
-        due = read_log.choose_points_to_read(reads_before, now, cycle)
+    def _cycle_seconds(self, vault: str) -> float:
+        # Archives become due before the period ends, so that one failed run leaves none overdue.
+        return self._config.vaults[vault].read_every - read_log.lead_time(self._config.schedule)
+
+    def _find_due(self, vault: str, points: Sequence[Point], now: datetime) -> Sequence[Point]:
+        reads = read_log.last_reads(points, vault, read_log.load_read_log(self._cluster), now)
+        due = read_log.choose_points_to_read(reads, now, self._cycle_seconds(vault))
+
         _log.info("vault %s: %d recovery points are due to be read", vault, len(due))
+        return due
 
+    def _read_due_in(
+        self, vault: str, points: Sequence[Point], due: Sequence[Point], now: datetime, phase: Phase
+    ) -> read_log.ReadCoverage:
         errors_before = len(self.access_errors)
         for point in due:
-            self._read_point_in_vault(point, vault)
+            subject = f"{point.id} in vault {vault}"
+            with phase.step(f"reading {subject}", f"read {subject}") as task:
+                self._read_point_in_vault(point, vault, task)
+
             if len(self.access_errors) > errors_before:
                 _log.info("reading no further points in vault %s: it cannot be accessed", vault)
                 break
 
         for repository, entries in entries_by_repository(points, vault).items():
-            self._read_share(repository, entries, cycle)
+            self._read_share(repository, entries, self._cycle_seconds(vault), phase)
 
         reads_after = read_log.last_reads(points, vault, read_log.load_read_log(self._cluster), self._clock.now())
-        return read_log.measure_coverage(reads_after, now, period)
+        return read_log.measure_coverage(reads_after, now, self._config.vaults[vault].read_every)
 
-    def _read_point_in_vault(self, point: Point, vault: str) -> None:
+    def _read_point_in_vault(self, point: Point, vault: str, task: Task) -> None:
         """Read a point's descriptor and archives in one vault, except those that this run has just restored."""
         place = f"of {point.id} in vault {vault}"
         unread = {entry.location for entry in point.entries_in(vault)} - self._intact.keys()
@@ -362,7 +382,7 @@ class VerifyRun:
             sources = open_descriptor(point, self._vaults, self._verifier).sources
 
         due = [source for source in sources if source.location in unread]
-        self._read_archives(point, due, label)
+        self._read_archives(point, due, label, task)
         if descriptor_problems or not self._is_intact_in(point, vault):
             return
 
@@ -373,7 +393,7 @@ class VerifyRun:
             sealed_in = [vault] if vault in point.vaults else []
             self._store_verification(point, READ, point.entries_in(vault), sealed_in)
 
-    def _read_share(self, repository: str, entries: Sequence[SourceEntry], cycle: float) -> None:
+    def _read_share(self, repository: str, entries: Sequence[SourceEntry], cycle: float, phase: Phase) -> None:
         """Read the fraction of a volume's own repository that is due. ``entries`` are its backups, newest first."""
         newest, *older = entries
         kind = kind_of(newest)
@@ -393,7 +413,7 @@ class VerifyRun:
         problems_before = len(self.findings.problems)
         with (
             self._collect_or_skip(subject, sources=[newest.name]) as messages,
-            self._reporter.task(f"reading {share.share:.0%} of the {subject}") as task,
+            phase.step(f"reading {share.share:.0%} of the {subject}", f"read the {subject}") as task,
         ):
             try:
                 result = kind.read_share(self._vaults[newest.vault], expected, share, task)
@@ -418,12 +438,13 @@ class VerifyRun:
         descriptors = {point.id: self._check_descriptor(point, bypass_cache=True) for point in points.values()}
 
         passed: dict[str, list[SourceEntry]] = {point_id: [] for point_id in points}
-        for choice in sorted(chosen, key=lambda choice: kind_of(choice.source).verified_last):
-            descriptor = descriptors[choice.point.id]
-            if descriptor is None:
-                _log.info("not restoring %s: recovery point %s is damaged", choice.source.name, choice.point.id)
-            elif entry := self._restore(choice, descriptor, api):
-                passed[choice.point.id].append(entry)
+        with Phase(self._reporter, "testing the backups", len(chosen)) as phase:
+            for choice in sorted(chosen, key=lambda choice: kind_of(choice.source).verified_last):
+                descriptor = descriptors[choice.point.id]
+                if descriptor is None:
+                    _log.info("not restoring %s: recovery point %s is damaged", choice.source.name, choice.point.id)
+                elif entry := self._restore(choice, descriptor, api, phase):
+                    passed[choice.point.id].append(entry)
 
         for point in points.values():
             sources = [choice.source for choice in chosen if choice.point.id == point.id]
@@ -433,7 +454,9 @@ class VerifyRun:
             else:
                 self._store_restore_results(point, passed[point.id])
 
-    def _restore(self, choice: SelectedSource, descriptor: Descriptor, api: KubeApi | None) -> SourceEntry | None:
+    def _restore(
+        self, choice: SelectedSource, descriptor: Descriptor, api: KubeApi | None, phase: Phase
+    ) -> SourceEntry | None:
         """Restore a source from the first vault in which it can be read, as ``drkit restore`` would.
 
         Returns:
@@ -444,7 +467,7 @@ class VerifyRun:
         problems_before = len(self.findings.problems)
 
         for entry in choice.point.usable(entries):
-            findings = self._restore_entry(choice.point, entry, descriptor, api)
+            findings = self._restore_entry(choice.point, entry, descriptor, api, phase)
             is_unreadable = self._intact.get(entry.location) is False
             if is_unreadable:
                 continue
@@ -460,13 +483,16 @@ class VerifyRun:
         return None
 
     def _restore_entry(
-        self, point: Point, entry: SourceEntry, descriptor: Descriptor, api: KubeApi | None
+        self, point: Point, entry: SourceEntry, descriptor: Descriptor, api: KubeApi | None, phase: Phase
     ) -> list[Finding]:
         """Restore one archive, and record and return its findings. After a recorded error, the result is empty."""
         label = descriptor.label(entry)
         verb = "restoring" if kind_of(entry).restores_to_verify else "opening"
 
-        with self._track_read(point, entry, label) as findings, self._reporter.task(f"{verb} {label}") as task:
+        with (
+            self._track_read(point, entry, label) as findings,
+            phase.step(f"{verb} {label}", f"test {entry.name}") as task,
+        ):
             call = VerifyCall(
                 entry=entry,
                 descriptor=descriptor,

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from drkit.common.findings import Finding
+from drkit.common.phases import Phase
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
 from drkit.interfaces.finding_log import FindingLog
@@ -114,14 +115,15 @@ class CopyVerification:
 
         These are the pieces of ``point``, or else of the newest index with each source, WAL, and the configuration.
         """
-        if not point:
-            for index in self._newest_indexes(indexes):
-                self._read(index)
-            return
+        if point:
+            of_point = [index for index in indexes if index.point == point]
+            newest = of_point[-1:]
+        else:
+            newest = self._newest_indexes(indexes)
 
-        of_point = [index for index in indexes if index.point == point]
-        if of_point:
-            self._read(of_point[-1])
+        with Phase(self.reporter, f"reading copy {self.copy.name}", len(newest)) as phase:
+            for index in newest:
+                self._read(index, phase)
 
     def _newest_indexes(self, indexes: Sequence[CopyIndex]) -> list[CopyIndex]:
         # Once a lock has ended, the bucket may be deleting the pieces.
@@ -136,10 +138,10 @@ class CopyVerification:
         distinct = {index.key: index for index in newest_by_subject.values()}
         return list(distinct.values())
 
-    def _read(self, index: CopyIndex) -> None:
+    def _read(self, index: CopyIndex, phase: Phase) -> None:
         subject = f"{_describe_contents(index)} in copy {self.copy.name}"
 
-        with self.findings.collect(subject), self.reporter.task(f"reading {subject}") as task:
+        with self.findings.collect(subject), phase.step(f"reading {subject}", f"read {subject}") as task:
             pieces = dict.fromkeys(self._pieces(index))
             total_bytes = sum(piece.size for piece in pieces)
 
@@ -149,22 +151,25 @@ class CopyVerification:
                 bytes_read += piece.size
                 task.update(bytes_read, total_bytes)
 
-    def restore(self, backups: ListedBackups, chosen: Iterable[SelectedSource], *, with_wal: bool) -> None:
+    def restore(self, backups: ListedBackups, chosen: Sequence[SelectedSource], *, with_wal: bool) -> None:
         """Restore sources from the copy alone, each into a scratch server."""
         report_to(backups.vaults, self.reporter)
 
-        for choice in sorted(chosen, key=lambda choice: kind_of(choice.source).verified_last):
-            subject = f"{choice.source.name} in copy {self.copy.name}"
-            try:
-                self.findings.add(subject, self._restore_source(backups, choice, subject))
-            except DAMAGE as error:
-                self.findings.add(subject, [Finding(message=error.message)])
+        with Phase(self.reporter, f"testing the backups in copy {self.copy.name}", len(chosen)) as phase:
+            for choice in sorted(chosen, key=lambda choice: kind_of(choice.source).verified_last):
+                subject = f"{choice.source.name} in copy {self.copy.name}"
+                try:
+                    self.findings.add(subject, self._restore_source(backups, choice, subject, phase))
+                except DAMAGE as error:
+                    self.findings.add(subject, [Finding(message=error.message)])
 
         if with_wal:
             for archive in continuous_archives(self.site.reading_from(backups.vaults), self.reporter):
                 archive.verify(backups.catalog, self.findings, self.now, deep=True)
 
-    def _restore_source(self, backups: ListedBackups, choice: SelectedSource, subject: str) -> list[Finding]:
+    def _restore_source(
+        self, backups: ListedBackups, choice: SelectedSource, subject: str, phase: Phase
+    ) -> list[Finding]:
         # The descriptor must come from the bucket too, and not from this machine's cache.
         point = choice.point
         first_vault = next(iter(point.vaults))
@@ -172,7 +177,7 @@ class CopyVerification:
         descriptor = decode_descriptor(text, self.site.verifier, point.summary.sha256)
 
         entry = next(entry for entry in point.usable(descriptor.sources) if entry.name == choice.source.name)
-        with self.reporter.task(f"restoring {subject}") as task:
+        with phase.step(f"restoring {subject}", f"test {entry.name}") as task:
             call = VerifyCall(
                 entry=entry,
                 descriptor=descriptor,

@@ -12,6 +12,7 @@ from pydantic import computed_field
 
 from drkit.common.errors import NoSuchPoint, PreflightFailed, SourceFailed
 from drkit.common.findings import Finding
+from drkit.common.phases import Phase
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.interfaces.finding_log import FindingLog
@@ -54,10 +55,13 @@ def verify_upgrade(site: Site, request: VerifyRequest, major: int, reporter: Rep
     site = site.reading_from(vaults)
     point = find_point(catalog, request)
 
+    chosen = select_sources(site, catalog, point, reporter).chosen
+    of_postgres = [choice for choice in chosen if choice.source.kind in _CHECKS_BY_KIND]
+
     findings = FindingLog()
-    for choice in select_sources(site, catalog, point, reporter).chosen:
-        if choice.source.kind in _CHECKS_BY_KIND:
-            findings.add(choice.source.name, _try_source(site, choice, major, reporter))
+    with Phase(reporter, f"loading the backups into PostgreSQL {major}", len(of_postgres)) as phase:
+        for choice in of_postgres:
+            findings.add(choice.source.name, _try_source(site, choice, major, reporter, phase))
 
     if not findings.items:
         raise NoSuchPoint("--postgres: there is no backup of a PostgreSQL database", "create one: drkit backup")
@@ -65,13 +69,13 @@ def verify_upgrade(site: Site, request: VerifyRequest, major: int, reporter: Rep
     return UpgradeVerification(postgres=major, findings=findings.items)
 
 
-def _try_source(site: Site, choice: SelectedSource, major: int, reporter: Reporter) -> list[Finding]:
+def _try_source(site: Site, choice: SelectedSource, major: int, reporter: Reporter, phase: Phase) -> list[Finding]:
     # The chosen entry is from the point's summary. Only the one in the full descriptor has the details.
     descriptor = open_descriptor(choice.point, site.vaults, site.verifier)
     entry = next(entry for entry in descriptor.sources if entry.location == choice.source.location)
     check = _CHECKS_BY_KIND[entry.kind]
 
-    with reporter.task(f"loading {entry.name} into PostgreSQL {major}") as task:
+    with phase.step(f"loading {entry.name} into PostgreSQL {major}", f"load {entry.name}") as task:
         call = VerifyCall(
             entry=entry,
             descriptor=descriptor,

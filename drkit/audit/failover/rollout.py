@@ -14,6 +14,7 @@ from dataclasses import KW_ONLY, dataclass, replace
 from drkit.cluster.views.cluster import ClusterView
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.phases import Phase
 from drkit.common.progress import Reporter
 from drkit.common.text_format import first_lines
 from drkit.common.waiting import NotReady, wait_for
@@ -74,22 +75,23 @@ def roll_out(cluster: DrillCluster, steps: Sequence[RolloutStep], reporter: Repo
         _log.info("ignoring the health of %s: unhealthy before the first change", ", ".join(sorted(already_unhealthy)))
 
     reverts: list[RolloutStep] = []
-    for step in steps:
-        # A step that fails may have been applied partly, so it is reverted too. roll_back calls ``apply``, so
-        # the list has each step with its revert in that place, newest first.
-        reverts.insert(0, replace(step, apply=step.revert))
+    with Phase(reporter, "changing the settings", len(steps)) as phase:
+        for step in steps:
+            # A step that fails may have been applied partly, so it is reverted too. roll_back calls ``apply``, so
+            # the list has each step with its revert in that place, newest first.
+            reverts.insert(0, replace(step, apply=step.revert))
 
-        try:
-            with reporter.task(f"changing {step.subject}"):
-                step.apply()
-                wait_until_healthy(cluster, already_unhealthy, after_election=step.sets_grace)
-        except DrkitError as error:
-            message = f"{step.subject}: {error.message}"
-            reporter.warn(message)
-            roll_back(cluster, reverts, already_unhealthy, reporter)
+            try:
+                with phase.step(f"changing {step.subject}", f"change {step.subject}"):
+                    step.apply()
+                    wait_until_healthy(cluster, already_unhealthy, after_election=step.sets_grace)
+            except DrkitError as error:
+                message = f"{step.subject}: {error.message}"
+                reporter.warn(message)
+                roll_back(cluster, reverts, already_unhealthy, reporter)
 
-            hint = "all changes of this run were reverted; fix the cause, or choose a longer goal"
-            raise RolloutReverted(message, hint) from error
+                hint = "all changes of this run were reverted; fix the cause, or choose a longer goal"
+                raise RolloutReverted(message, hint) from error
 
 
 def roll_back(
@@ -100,20 +102,21 @@ def roll_back(
     Raises:
         SourceFailed: a step failed. The remaining steps are not run.
     """
-    for step in steps:
-        with reporter.task(f"reverting {step.subject}"):
-            try:
-                step.apply()
-            except DrkitError as error:
-                message = f"{step.subject} was NOT reverted: {error.message}"
-                raise SourceFailed(message, "drkit harden --revert") from error
+    with Phase(reporter, "reverting the settings", len(steps)) as phase:
+        for step in steps:
+            with phase.step(f"reverting {step.subject}", f"revert {step.subject}"):
+                try:
+                    step.apply()
+                except DrkitError as error:
+                    message = f"{step.subject} was NOT reverted: {error.message}"
+                    raise SourceFailed(message, "drkit harden --revert") from error
 
-            try:
-                wait_until_healthy(cluster, already_unhealthy, after_election=step.sets_grace)
-            except SourceFailed as error:
-                reporter.warn(error.message)
-                # Otherwise each remaining step would wait for the same problems again.
-                already_unhealthy = set(read_problems(cluster))
+                try:
+                    wait_until_healthy(cluster, already_unhealthy, after_election=step.sets_grace)
+                except SourceFailed as error:
+                    reporter.warn(error.message)
+                    # Otherwise each remaining step would wait for the same problems again.
+                    already_unhealthy = set(read_problems(cluster))
 
 
 def read_problems(cluster: DrillCluster) -> dict[str, str]:

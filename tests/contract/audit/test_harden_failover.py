@@ -149,7 +149,7 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: 
 
     accepted = (AcceptedOutages(drill="worker-down", probe="page", redundancy="", goal=15, seconds=(58,)),)
     baseline_file("shop").write(DrillBaseline(outages=accepted))
-    output = owner.run(*HARDEN)
+    output = owner.run(*HARDEN, "--verbose")
     assert baseline_file("shop").read().outages == ()
     assert list(dict.fromkeys(re.findall(r"changing k3s on ([\w-]+)", output))) == [*AGENTS, SERVER]
     after = owner.state()
@@ -180,7 +180,7 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: 
         assert f"{AGENTS[1]} keeps its settings" in owner.run("harden")
     assert owner.state() == after
 
-    output = owner.run(*UNDO)
+    output = owner.run(*UNDO, "--verbose")
     assert baseline_file("shop").read().outages == accepted
     assert list(dict.fromkeys(re.findall(r"reverting k3s on ([\w-]+)", output))) == [SERVER, *AGENTS]
     assert owner.state() == before

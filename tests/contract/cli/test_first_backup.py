@@ -55,6 +55,9 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     )
     assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
     assert "the backup was restored in a test" in screen
+    assert "step 1 of 2: back up" in screen
+    assert re.search(r"testing the backups: done in .* \(2 of 2 steps\)", screen)
+    assert f"globals/{small_database}: done" not in screen
     assert f"{small_database}: AT RISK" in screen
     assert address in screen, "the user sees the connection string while typing it"
     assert site.postgres.password not in screen + site.config.read_text()

@@ -15,7 +15,7 @@ from drkit.backup.create_point import create_point
 from drkit.cluster.kube.api import Object
 from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, NoSuchPoint, RestoreFailed
-from drkit.common.progress import PlainReporter
+from drkit.common.progress import PlainReporter, capture_log
 from drkit.common.values import Ref
 from drkit.restore.extract_files import extract
 from drkit.sources.volumes import steps
@@ -62,7 +62,8 @@ def test_each_command_reports_the_same_size(site: VolumeSite, capsys: pytest.Cap
     for name in ("photo", "its copy"):
         (site.root / name).write_bytes(b"x" * 2_500_000)
 
-    site.back_up()
+    with capture_log(PlainReporter().note):
+        site.back_up()
     site.verify()
     site.extract()
 

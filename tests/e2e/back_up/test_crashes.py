@@ -49,7 +49,7 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     before = [point["id"] for point in site.points()]
 
     with site.connect("postgres"):
-        child = site.start("backup")
+        child = site.start("backup", "--verbose")
         until(lambda: KILL_POINTS[moment](site, child) or child.poll() is not None)
         assert child.poll() is None, "the process exited before it could be killed"
         started = _kill(child)
@@ -73,7 +73,7 @@ def test_interrupted_backup_exits_130_and_removes_its_archives(
     site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)})
     site.run("backup")
     before = site.archives()
-    child = site.start("backup")
+    child = site.start("backup", "--verbose")
     until(lambda: "database/first: done" in stderr_so_far(child) or child.poll() is not None)
     child.send_signal(number)
     result = finish(child)

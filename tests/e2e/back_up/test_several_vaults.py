@@ -38,7 +38,7 @@ def test_restore_uses_the_other_vault_when_one_is_deleted(two_vault_site: tuple[
     assert (point["complete"], point["missing"], point["incomplete_in"]) == (True, [], [name])
     assert f"complete, incomplete in vault {name}" in site.run("points").out
 
-    result = site.run("verify", point["id"], expect=13)
+    result = site.run("verify", point["id"], "--verbose", expect=13)
     assert f"the archive of database/shop in vault {name} is missing" in result.out
     assert f"ok    database/shop in vault {remaining}" in result.out
     assert site.run("verify", expect=13).out.count("FAIL  ") == 1
@@ -62,7 +62,7 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
 
     result = site.run("backup", expect=3)
     assert "sealed with a signature, incomplete in vault offsite" in result.out
-    assert "database/shop in vault offsite: " in result.err
+    assert "backing up to vault offsite: ended after" in result.err
     assert result.err.count("no longer exists") == 1
     assert not (site.path / "offsite").exists()
 

@@ -125,7 +125,7 @@ def test_backup_and_objects(cluster_owner: Reader) -> None:
     output = cluster_owner.run_example(
         fill_in(guide("backup"), {"~/backups\n": f"~/backups --config-only\n{setting}\ndrkit init\n"})
     )
-    assert "database/postgres/main-db/docfast" in output
+    assert "database/postgres/main-db/docfast" in cluster_owner.run("drkit points show latest")
     assert "its dumps were restored in a test" in output
     cluster_owner.run_example(guide("objects"))
     assert "name: settings" in next((cluster_owner.home / "out").rglob("docfast/**/settings.yaml")).read_text()

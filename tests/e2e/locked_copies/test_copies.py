@@ -84,7 +84,7 @@ def test_the_guide_then_a_restore_without_the_vault(
     output = " ".join(site.run_block(page.blocks[0]).out.split())
     assert re.search(r"a month stores about [\d.]+ .B before compression \(30 × ", output)
     assert "no lifecycle rule removes old copies" in output
-    assert "ok database/shop in copy offsite" in output
+    assert "everything is intact" in output
     assert copy_findings(site) == []
     for item in bucket.versions("shop/"):
         version = {"Key": item["Key"], "VersionId": item["VersionId"]}
@@ -216,7 +216,8 @@ def test_a_database_is_recovered_to_a_time_from_the_copy_alone(shop: Shop, bucke
     assert shop.restored() == ["good"]
     site.run("restore", "--to", "spare", "--from-vault", "offsite")
     assert shop.restored() == ["good", "bad"]
-    assert "ok    point-in-time recovery of shop" in site.run("verify", "--deep", "--from-vault", "offsite").out
+    verified = site.run("verify", "--deep", "--from-vault", "offsite", "--verbose")
+    assert "ok    point-in-time recovery of shop" in verified.out
 
 
 @pytest.fixture
@@ -303,7 +304,7 @@ def test_a_healthy_vault_decides_which_points_exist(site: Site, copied: tuple[st
 def test_verification_finds_what_the_provider_has_lost(site: Site, copied: tuple[str, str], bucket: S3Bucket) -> None:
     point, _ = copied
     bucket.call("put_object", Key="shop/index/planted.gz.age", Body=b"not an index")
-    result = site.run("verify", "--deep")
+    result = site.run("verify", "--deep", "--verbose")
     assert f"ok    {point} in copy offsite" in result.out
     assert "ignored: copy offsite: shop/index/planted.gz.age is damaged" in result.err
 
@@ -311,7 +312,7 @@ def test_verification_finds_what_the_provider_has_lost(site: Site, copied: tuple
     assert "names missing objects: shop/" in site.run("verify", expect=13).out
     assert "FAIL  database/shop in copy" in site.run("verify", "--deep", "--from-vault", "offsite", expect=13).out
     site.run("copy")
-    assert "ok    database/shop in copy" in site.run("verify", "--deep", "--from-vault", "offsite").out
+    assert "ok    database/shop in copy" in site.run("verify", "--deep", "--verbose", "--from-vault", "offsite").out
     assert "names missing objects" in site.run("verify").err
     bucket.lose(bucket.versions("index/2")[-1]["Key"])
     assert "is missing or damaged" in site.run("verify", expect=13).out

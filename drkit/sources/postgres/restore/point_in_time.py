@@ -567,7 +567,7 @@ class PointInTimeRecovery:
 
         checksums = self._archive.config.fingerprints == "content"
         try:
-            with self._archive.reporter.task(f"reading {source}"):
+            with self._archive.reporter.task(f"reading {source}", step=f"reading the recovered {source}"):
                 work = partial(recovered_dumps.dump_database, server, source, name, directory, checksums=checksums)
                 entry = Watchdog(self._archive.config.stall_seconds(window.record.size)).run(work)
         except Exception as error:  # noqa: BLE001 - one database must not cost the others their recovery
