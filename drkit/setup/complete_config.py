@@ -33,6 +33,7 @@ from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, ClusterConfig, Sec
 from drkit.providers.dns_zones import open_zones
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.tokens import probe_token
+from drkit.recovery.key import read_record
 from drkit.service.monitor.channels import AppriseServices, register_url_secrets
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.accepted_risks import record_acceptance
@@ -44,6 +45,7 @@ from drkit.setup.discover import (
     DNS_TOKEN_VARIABLE,
     PLACEHOLDER_VAULT_URL,
     READ_TOKEN_VARIABLE,
+    SSH_KEY_FILE,
     TOKEN_FILE,
     TOKEN_VARIABLE,
 )
@@ -86,11 +88,31 @@ class SetupChoices:
     """The dead man's switch: a service that backups ping, and that alerts the user if the pings stop."""
 
 
+def find_unused_location(file: Path) -> str:
+    """Return the remote location that ``drkit init`` has written, or an empty string if it may have a backup."""
+    config = load_config(file)
+
+    # The first backup creates the signing key.
+    signing_key = config.signing_key.file
+    if signing_key is None or signing_key.exists() or read_record(file):
+        return ""
+
+    locations = set()
+    for name in config.vaults.keys() - config.derived_vaults:
+        vault = config.vaults[name]
+        has_generated_key = vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
+        if not (vault.is_remote and has_generated_key):
+            return ""
+        locations.add(vault.url.removesuffix(f"/{name}"))
+
+    return locations.pop() if len(locations) == 1 else ""
+
+
 def relocate_vaults(file: Path, location: str) -> Iterator[str]:
-    """Send future backups to ``location`` instead of this machine's disk, and yield what has changed.
+    """Send future backups to ``location`` instead of this machine's disk or an unused address. Yield the changes.
 
     Raises:
-        UsageError: a vault is already at another remote address.
+        UsageError: a vault may have backups at another remote address.
     """
     config = load_config(file)
     urls = {name: f"{location.rstrip('/')}/{name}" for name in SOURCE_GROUPS if name in config.vaults}
@@ -98,7 +120,8 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
 
     changes = Changes()
     for name, old in old_vaults.items():
-        if old.is_remote and not old.url.startswith(PLACEHOLDER_VAULT_URL):
+        is_unused = old.url.startswith(PLACEHOLDER_VAULT_URL) or find_unused_location(file)
+        if old.is_remote and not is_unused:
             raise UsageError(f"--vault: {file} already uses {old.url}", "for another setup, add --config FILE")
 
         changes["vaults", name, "url"] = urls[name]
@@ -109,7 +132,7 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
     update_config(file, changes)
 
     for name, old in old_vaults.items():
-        if old.is_remote:  # the placeholder, which has no backups
+        if old.is_remote:  # it has no backups
             yield f"vault {name}: {urls[name]}"
         else:
             yield f"vault {name}: {urls[name]}; earlier backups stay in {old.url}"

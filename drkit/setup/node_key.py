@@ -18,13 +18,14 @@ from drkit.cluster.nodes.inventory import cluster_machines, connect_node, etcd_m
 from drkit.cluster.nodes.owner_keys import KEY_COMMENT, authorize_command, is_personal, offering_owner_keys
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
-from drkit.common.errors import DrkitError, NodeUnreachable
+from drkit.common.errors import NodeUnreachable
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import PUBLIC_KEY, Server, SshConfig
+from drkit.setup.step_outcomes import attempt
 from drkit.setup.vault_keys import ensure_key
 from drkit.target.machines import authorized_key, target_ssh_settings
 from drkit.vault.points.archive_names import slug
@@ -46,16 +47,16 @@ def add_node_key(file: Path) -> Iterator[Finding]:
 
     A machine that cannot be reached gets a warning, because a spare one may be off. The next run tries it again.
     """
+    return attempt(_SUBJECT, _add_key(file))
+
+
+def _add_key(file: Path) -> Iterator[Finding]:
     config = load_config(file)
     if not config.cluster.is_configured:
         return
 
-    try:
-        with offering_owner_keys(*_replace_personal_keys(file, config)):
-            yield from _install_everywhere(file)
-    except DrkitError as error:
-        process.check_interrupt()
-        yield Finding.from_error(error, _SUBJECT)
+    with offering_owner_keys(*_replace_personal_keys(file, config)):
+        yield from _install_everywhere(file)
 
 
 def _replace_personal_keys(file: Path, config: Config) -> list[Path | None]:
@@ -77,13 +78,13 @@ def _replace_personal_keys(file: Path, config: Config) -> list[Path | None]:
 def _install_everywhere(file: Path) -> Iterator[Finding]:
     config = load_config(file)
     with process.thread_pool(_PARALLEL_LOGINS, "node key") as pool:
-        attempts = [(machine, pool.submit(_install, config, machine)) for machine in _machines(config)]
+        logins = [(machine, pool.submit(_install, config, machine)) for machine in _machines(config)]
 
     installed_on = []
     owner_keys = []
-    for machine, attempt in attempts:
+    for machine, login in logins:
         try:
-            used_keys = attempt.result()
+            used_keys = login.result()
         except NodeUnreachable as error:
             yield Finding.from_error(error, _SUBJECT).replace(severity=Severity.WARNING)
             continue

@@ -6,17 +6,16 @@ leaves a risk. Scripts give both in variables. Nothing is stored before it has w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from pydantic import ValidationError
 
-from drkit.common import process, state
-from drkit.common.errors import ConfigurationError, DrkitError
-from drkit.common.findings import Finding, Severity
+from drkit.common import state
+from drkit.common.errors import ConfigurationError
+from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import format_size
 from drkit.config.copy_section import CopyConfig
@@ -28,10 +27,11 @@ from drkit.providers.hetzner import storage_box
 from drkit.providers.hetzner.snapshots import turn_on_snapshots
 from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.status.deletable_backups import DELETABLE
-from drkit.service.status.run import read_status
 from drkit.service.status.storage_location import ONE_ACCOUNT
+from drkit.service.status.storage_risks import StorageRisks
 from drkit.setup.complete_config import store_secret
 from drkit.setup.dialog import Dialog
+from drkit.setup.step_outcomes import attempt
 from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import open_site
@@ -48,45 +48,33 @@ _CHEAP_VOLUME_BYTES = 10 * 1000**3
 
 def offer_undeletable_copy(file: Path, environment: Mapping[str, str], dialog: Dialog) -> Iterator[Finding]:
     """Set up what the variables name, and ask for what the status still misses. This needs a backup."""
+    risks = StorageRisks(file)
+
     if token := environment.get(_TOKEN_VARIABLE, "").strip():
-        yield _attempt("snapshots", partial(_use_token, file, token))
+        yield from attempt("snapshots", _use_token(file, token))
 
     if url := environment.get(_URL_VARIABLE, "").strip():
         keys = {setting: environment.get(variable, "").strip() for setting, variable in _KEY_VARIABLES.items()}
-        yield _attempt("copies", partial(_add_bucket, file, url, keys, dialog))
+        yield from attempt("copies", _add_bucket(file, url, keys, risks, dialog))
 
     config = load_config(file)
     has_remote_vault = any(vault.is_remote for vault in config.vaults.values())
     if not (dialog.interactive and has_remote_vault):
         return
 
-    risks = _read_risks(file, dialog)
-    while DELETABLE in risks and storage_box.vault_names(config):
-        outcome = _ask_for_token(file, dialog, risks[DELETABLE])
+    with dialog.working() as progress, progress.task("risks", step="checking whether the backups can be deleted"):
+        present = risks.read()
+
+    while DELETABLE in present and storage_box.vault_names(config):
+        outcome = _ask_for_token(file, dialog, present[DELETABLE])
         if outcome is None:
             break
 
         yield outcome
-        risks = _read_risks(file, dialog)
+        present = risks.read()
 
-    if not config.copies and risks.keys() & {DELETABLE, ONE_ACCOUNT}:
-        yield from _ask_for_bucket(file, dialog)
-
-
-def _read_risks(file: Path, dialog: Dialog) -> dict[str, str]:
-    """Return the message of each risk that the user has not accepted, by its subject."""
-    with dialog.working() as progress:
-        status, _ = read_status(open_site(file), progress)
-
-    return {finding.subject: finding.message for finding in status.findings if finding.is_failure}
-
-
-def _attempt(subject: str, action: Callable[[], str]) -> Finding:
-    try:
-        return Finding(severity=Severity.OK, subject=subject, message=action())
-    except DrkitError as error:
-        process.check_interrupt()
-        return Finding.from_error(error, subject)
+    if not config.copies and present.keys() & {DELETABLE, ONE_ACCOUNT}:
+        yield from _ask_for_bucket(file, risks, dialog)
 
 
 # Snapshots
@@ -101,7 +89,7 @@ def _ask_for_token(file: Path, dialog: Dialog, risk: str) -> Finding | None:
     )
 
     while token := dialog.ask_secret(f"{_TOKEN_VARIABLE} (not shown; empty to skip)", default="").strip():
-        outcome = _attempt("snapshots", partial(_use_token, file, token))
+        (outcome,) = attempt("snapshots", _use_token(file, token))
         if not outcome.is_failure:
             return outcome
 
@@ -110,8 +98,8 @@ def _ask_for_token(file: Path, dialog: Dialog, risk: str) -> Finding | None:
     return None
 
 
-def _use_token(file: Path, token: str) -> str:
-    """Turn snapshots on with a write token, or store a read-only one. Return what was done."""
+def _use_token(file: Path, token: str) -> Iterator[str]:
+    """Turn snapshots on with a write token, or store a read-only one. Yield what was done."""
     config = load_config(file)
     may_write = probe_token(register_secret(token), _TOKEN_VARIABLE, needs_write=False).may_write
     api = storage_box.connect(token, timeout=_ACTION_SECONDS)
@@ -129,17 +117,18 @@ def _use_token(file: Path, token: str) -> str:
     if may_write:
         for box in boxes.values():
             turn_on_snapshots(api, box)
-        return "snapshots are on; delete this token at Hetzner, because drkit needs only a read-only one"
+        yield "snapshots are on; delete this token at Hetzner, because drkit needs only a read-only one"
+        return
 
     stored = store_secret(file, f"storage-box-{min(boxes)}.token", token)
     update_config(file, {("vaults", name, "storage_box", "token"): dict(stored) for name in boxes_by_vault})
-    return f"stored: {stored['file']}"
+    yield f"stored: {stored['file']}"
 
 
 # A bucket
 
 
-def _ask_for_bucket(file: Path, dialog: Dialog) -> Iterator[Finding]:
+def _ask_for_bucket(file: Path, risks: StorageRisks, dialog: Dialog) -> Iterator[Finding]:
     dialog.show(
         "An S3 bucket with Object Lock at another provider survives a theft of drkit's keys, and the loss of your"
         " Hetzner account. Its address looks like https://ENDPOINT/BUCKET."
@@ -148,7 +137,7 @@ def _ask_for_bucket(file: Path, dialog: Dialog) -> Iterator[Finding]:
     while url := dialog.ask(f"{_URL_VARIABLE} (empty to skip)", default=""):
         keys = {setting: dialog.ask_secret(f"{name} (not shown)").strip() for setting, name in _KEY_VARIABLES.items()}
 
-        outcome = _attempt("copies", partial(_add_bucket, file, url, keys, dialog))
+        (outcome,) = attempt("copies", _add_bucket(file, url, keys, risks, dialog))
         if not outcome.is_failure:
             yield outcome
             return
@@ -156,8 +145,8 @@ def _ask_for_bucket(file: Path, dialog: Dialog) -> Iterator[Finding]:
         dialog.reject(outcome.message, outcome.hint)
 
 
-def _add_bucket(file: Path, url: str, keys: Mapping[str, str], dialog: Dialog) -> str:
-    """Add a locked copy, or replace the access key of the one at this address. Return what was done."""
+def _add_bucket(file: Path, url: str, keys: Mapping[str, str], risks: StorageRisks, dialog: Dialog) -> Iterator[str]:
+    """Add a locked copy, or replace the access key of the one at this address. Yield what was done."""
     config = load_config(file)
     settings = _test_bucket(file, config, url, keys)
 
@@ -169,14 +158,14 @@ def _add_bucket(file: Path, url: str, keys: Mapping[str, str], dialog: Dialog) -
             raise ConfigurationError(message, "add this bucket under copies, with another name")
 
         name = _COPY_NAME
-        section = {"url": settings.url, "volumes": _should_copy_volumes(file, settings, dialog)}
+        section = {"url": settings.url, "volumes": _should_copy_volumes(file, settings, risks, dialog)}
 
     for setting, value in keys.items():
         file_name = f"{slug(config.cluster.name)}.{slug(name)}.{setting.replace('_', '-')}"
         section[setting] = store_secret(file, file_name, value)
 
     update_config(file, {("copies", name, setting): value for setting, value in section.items()})
-    return f"copy {name}: {settings.url} refused to delete a locked test object"
+    yield f"copy {name}: {settings.url} refused to delete a locked test object"
 
 
 def _test_bucket(file: Path, config: Config, url: str, keys: Mapping[str, str]) -> CopyConfig:
@@ -202,11 +191,11 @@ def _test_bucket(file: Path, config: Config, url: str, keys: Mapping[str, str]) 
     return settings
 
 
-def _should_copy_volumes(file: Path, settings: CopyConfig, dialog: Dialog) -> bool:
+def _should_copy_volumes(file: Path, settings: CopyConfig, risks: StorageRisks, dialog: Dialog) -> bool:
     site = open_site(file)
 
     watches_snapshots = any(vault.storage_box.token for vault in site.config.vaults.values())
-    are_in_snapshots = watches_snapshots and DELETABLE not in _read_risks(file, dialog)
+    are_in_snapshots = watches_snapshots and DELETABLE not in risks.read()
     if are_in_snapshots or not site.config.volume_vaults:
         return False
 

@@ -2,7 +2,7 @@
 
 ``run.py`` calls ``complete_config`` once ``drkit.yaml`` exists, ``ensure_backup`` once the vaults accept the login,
 and ``protect`` once the configuration is final.
-Most steps are generators. Calling one does nothing yet: it runs inside ``_attempt``, which catches its errors.
+Most steps are generators. Calling one does nothing yet: it runs inside ``attempt``, which catches its errors.
 """
 
 from __future__ import annotations
@@ -39,12 +39,11 @@ from drkit.setup.complete_config import (
     add_read_token,
     add_target,
 )
-from drkit.setup.dialog import Dialog
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
 from drkit.setup.node_key import add_node_key
 from drkit.setup.offer_wal import offer_wal_archiving
-from drkit.setup.recovery_key import ensure_recovery_key
 from drkit.setup.start_jobs import start_jobs
+from drkit.setup.step_outcomes import attempt
 from drkit.sources.kinds import report_inventory
 from drkit.vault.points.applications import Application
 from drkit.vault.site import Site, open_site
@@ -59,20 +58,20 @@ _FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verificatio
 def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Finding]:
     """Add what is missing to the configuration. A part that fails does not stop the others."""
     add_basics(file, choices)
-    yield from _attempt("risks", accept_chosen_risks(file, choices))
-    yield from _attempt("notification", add_notification(file, choices))
+    yield from attempt("risks", accept_chosen_risks(file, choices))
+    yield from attempt("notification", add_notification(file, choices))
     yield from offer_wal_archiving(file, ask)
 
-    yield from _attempt("dns", add_dns_account(file, choices.dns_token))
-    yield from _attempt("dns", add_dns_read_token(file, choices.dns_read_token))
-    target_steps = list(_attempt("target", add_target(file, choices)))
+    yield from attempt("dns", add_dns_account(file, choices.dns_token))
+    yield from attempt("dns", add_dns_read_token(file, choices.dns_read_token))
+    target_steps = list(attempt("target", add_target(file, choices)))
     yield from target_steps
     yield from add_node_key(file)
-    yield from _attempt("token", add_read_token(file, choices.read_token))
+    yield from attempt("token", add_read_token(file, choices.read_token))
 
     if load_config(file).kubernetes:
-        yield from _attempt("chart", add_chart_settings(file))
-        yield from _attempt("chart", link_values(file, Path.cwd()))
+        yield from attempt("chart", add_chart_settings(file))
+        yield from attempt("chart", link_values(file, Path.cwd()))
 
     target_failed = any(step.is_failure for step in target_steps)
     if choices.token and not target_failed and file.with_name(TOKEN_FILE).exists():
@@ -104,21 +103,15 @@ def ensure_backup(file: Path, reporter: Reporter) -> Iterator[Finding]:
             # Its Borg key can then be published now, and not only after the next backup of the cluster.
             site.vaults[WAL].create()
 
-    if _needs_backup(site, reporter):
+    with reporter.task("status", step="checking whether a backup is due"):
+        is_due = _needs_backup(site, reporter)
+
+    if is_due:
         yield _back_up(site, reporter)
         site = open_site(file)  # the first backup has created the signing key
-        yield from _attempt("verification", _verify(site, reporter))
+        yield from attempt("verification", _verify(site, reporter))
     else:
         _log.info("skipping the backup: no source is new, and the status has no problem that it would fix")
-
-
-def protect_keys(file: Path, dialog: Dialog, *, upload: bool) -> Iterator[Finding]:
-    """Make the recovery key if that is due, and publish the configuration. A failure does not stop the schedule."""
-    try:
-        yield from ensure_recovery_key(file, dialog, upload=upload)
-    except DrkitError as error:
-        process.check_interrupt()
-        yield Finding.from_error(error, "recovery key")
 
 
 def protect(file: Path, reporter: Reporter, *, may_ask: bool) -> Iterator[Finding]:
@@ -129,8 +122,8 @@ def protect(file: Path, reporter: Reporter, *, may_ask: bool) -> Iterator[Findin
     """
     site = open_site(file)
 
-    yield from _attempt("copies", _make_first_copies(site, reporter))
-    yield from _attempt("notification", _send_test(site, reporter))
+    yield from attempt("copies", _make_first_copies(site, reporter))
+    yield from attempt("notification", _send_test(site, reporter))
 
     for step in start_jobs(file, reporter, may_ask=may_ask):
         if step.is_failure and not site.config.kubernetes:
@@ -173,18 +166,6 @@ def _back_up(site: Site, reporter: Reporter) -> Finding:
         return Finding(subject="backup", message="the backup is incomplete", hint="drkit check")
 
     return Finding(severity=Severity.OK, subject="backup", message=f"backed up as {report.id}")
-
-
-def _attempt(subject: str, messages: Iterator[str]) -> Iterator[Finding]:
-    """Run a step, which is a generator of what it has done. Yield a finding for each message, and for an error."""
-    try:
-        for message in messages:
-            yield Finding(severity=Severity.OK, subject=subject, message=message)
-    except DrkitError as error:
-        process.check_interrupt()  # if Ctrl-C has caused the error, stop instead of going on with the next step
-        yield Finding.from_error(error, subject)
-    except (OSError, process.DeadlineExceeded) as error:
-        yield Finding(subject=subject, message=str(error))
 
 
 def _verify(site: Site, reporter: Reporter) -> Iterator[str]:

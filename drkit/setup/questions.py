@@ -41,6 +41,7 @@ _NAME = re.compile(r"\w[\w.-]{0,62}")
 _DSN_VARIABLE = "DATABASE_URL"
 _DSN_HINT = f"export {_DSN_VARIABLE}=postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
 _LIBPQ_NEEDS_PASSWORD = "no password supplied"  # noqa: S105 - a part of libpq's error
+_WRONG_PASSWORD = "password authentication failed"  # noqa: S105 - a part of PostgreSQL's error
 
 
 class WorkingDsn(NamedTuple):
@@ -92,11 +93,27 @@ def _test_connection(text: str, dialog: Dialog, *, ask_password: bool) -> Workin
         dsn.connect().close()
     except psycopg.Error as error:
         if ask_password and _LIBPQ_NEEDS_PASSWORD in str(error):
-            password = register_secret(dialog.ask_secret("Password (not shown)"))
-            return _test_connection(make_conninfo(text, password=password), dialog, ask_password=False)
+            return _ask_for_password(text, dialog)
         raise ConfigurationError(f"cannot connect to {dsn.display_name}: {error}", _DSN_HINT) from error
 
     return WorkingDsn(dsn, text)
+
+
+def _ask_for_password(text: str, dialog: Dialog) -> WorkingDsn:
+    password = dialog.ask_secret("Password (not shown)")
+
+    while password:
+        try:
+            return _test_connection(make_conninfo(text, password=register_secret(password)), dialog, ask_password=False)
+        except ConfigurationError as error:
+            if _WRONG_PASSWORD not in str(error.__cause__):
+                raise
+            dialog.reject(error.message)
+
+        # PostgreSQL gives the same answer for a user that does not exist.
+        password = dialog.ask_secret("Password (not shown; empty to change the connection string)", default="")
+
+    raise ConfigurationError("no password was accepted", _DSN_HINT)
 
 
 def ask_for_cluster(options: InitOptions, dialog: Dialog) -> DiscoveredCluster | None:
@@ -130,7 +147,8 @@ def choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster, di
 
     if dialog.interactive:
         name = discovery.name or _ask_for_name(dialog, default_name, request.file)
-        vault = discovery.vault or _ask_for_vault(dialog, default_directory, for_chart=request.kubernetes)
+        suggestion = None if request.kubernetes else default_directory
+        vault = discovery.vault or ask_for_vault(dialog, suggestion, for_chart=request.kubernetes)
     else:
         name = discovery.name or default_name
         vault = discovery.vault
@@ -155,14 +173,18 @@ def _ask_for_name(dialog: Dialog, default: str, file: Path) -> str:
         name = dialog.ask("Another name")
 
 
-def _ask_for_vault(dialog: Dialog, default_directory: str, *, for_chart: bool) -> str:
+def ask_for_vault(dialog: Dialog, default: str | None, *, for_chart: bool) -> str:
+    """Ask until the answer is an ssh:// URL, or a directory that can be created. The login is tested later."""
     while True:
-        if for_chart:  # its pods cannot reach a directory on this machine
+        if for_chart:
             dialog.show("Backups go to ssh://USER@HOST:PORT/./DIR.")
-            answer = dialog.ask("Store them in")
         else:
             dialog.show("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
-            answer = dialog.ask("Store them in", default=default_directory)
+
+        answer = dialog.ask("Store them in", default=default)
+        if for_chart and not answer.startswith("ssh://"):
+            dialog.reject("drkit's pods cannot reach a directory on this machine")
+            continue
 
         try:
             location = parse_vault_location(answer)

@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from drkit.cluster.nodes.owner_keys import offering_owner_keys
-from drkit.common.errors import UsageError
+from drkit.common import process
+from drkit.common.errors import UsageError, VaultUnreachable
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.config.loader import load_config
@@ -24,7 +25,7 @@ from drkit.service.status.run import read_status
 from drkit.setup import config_file, questions
 from drkit.setup.chart.offer_downloads import offer_downloads
 from drkit.setup.chart.values import enable_chart
-from drkit.setup.complete_config import relocate_vaults
+from drkit.setup.complete_config import find_unused_location, relocate_vaults
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import (
     NO_TOKEN,
@@ -36,9 +37,10 @@ from drkit.setup.discover import (
 from drkit.setup.lock import lock_setup
 from drkit.setup.offer_rehearsals import offer_rehearsals
 from drkit.setup.offer_undeletable_copy import offer_undeletable_copy
-from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect, protect_keys
-from drkit.setup.recovery_key import list_login
+from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect
+from drkit.setup.recovery_key import ensure_recovery_key, list_login
 from drkit.setup.request import InitRequest
+from drkit.setup.step_outcomes import attempt
 from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
 from drkit.vault.points.applications import Application
@@ -100,8 +102,7 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
             choices = questions.read_secrets(request, dialog)
             steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
 
-        # Trusting a host key, or logging in as the user, needs an explicit yes.
-        connect_vaults(file, request.host_key, partial(dialog.confirm, default=False), upload=request.upload_keys)
+        _connect_or_ask_again(request, dialog)
 
         with dialog.working() as progress:
             outcomes = list(ensure_backup(file, progress))
@@ -110,14 +111,16 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         steps += _show_steps(dialog, offer_undeletable_copy(file, request.options.environment, dialog))
 
         steps += _show_steps(dialog, offer_rehearsals(file, request.rehearsal_budget, dialog))
-        steps += _show_steps(dialog, protect_keys(file, dialog, upload=request.upload_keys))
+        key_steps = ensure_recovery_key(file, dialog, upload=request.upload_keys)
+        steps += _show_steps(dialog, attempt("recovery key", key_steps))
 
         with dialog.working() as progress:
             outcomes = list(protect(file, progress, may_ask=dialog.interactive))
         steps += _show_steps(dialog, outcomes)
 
         site = open_site(file)
-        status, _ = read_status(site, reporter)
+        with dialog.working() as progress, progress.task("status", step="checking what is left to do"):
+            status, _ = read_status(site, progress)
 
         awaits_rehearsal = site.config.rehearsal.budget and status.rehearsal is None
         next_step = "drkit rehearse" if awaits_rehearsal else ""
@@ -146,13 +149,13 @@ def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> S
         # Do not report the Hetzner token as missing: questions.read_secrets asks for it later.
         discovery = discovery.replace(missing=tuple(item for item in discovery.missing if item.code != NO_TOKEN))
 
-    # This follows the questions, because a user who has chosen a single database needs no hints about a cluster.
-    dialog.show(discovery)
-    discovery = questions.choose_name_and_vault(request, discovery, dialog)
-
     token = options.environment.get(TOKEN_VARIABLE, "")
     if discovery.project:
         probe_token(token, TOKEN_VARIABLE, needs_write=True)  # raises for a read-only token, before it is stored
+
+    # This follows the questions, because a user who has chosen a single database needs no hints about a cluster.
+    dialog.show(discovery)
+    discovery = questions.choose_name_and_vault(request, discovery, dialog)
 
     result = write_setup(
         SetupRequest(to=request.file, found=discovery, dsn=connection_string, token=token, force=request.force)
@@ -160,6 +163,30 @@ def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> S
     new_files = ", ".join(path.name for path in result.created)
     dialog.show(f"written: {request.file}, and beside it: {new_files or 'no new key'}")
     return result
+
+
+def _connect_or_ask_again(request: InitRequest, dialog: Dialog) -> None:
+    """Log in to the vaults. Until the first backup, the user can correct their address, or try the same one again."""
+    file = request.file.resolve()
+    # Trusting a host key, or logging in as the user, needs an explicit yes.
+    ask = partial(dialog.confirm, default=False)
+
+    while True:
+        try:
+            connect_vaults(file, request.host_key, ask, upload=request.upload_keys)
+        except VaultUnreachable as error:
+            process.check_interrupt()
+            location = find_unused_location(file)
+            if not (dialog.interactive and location):
+                raise
+            dialog.reject(error.message, error.hint)
+        else:
+            return
+
+        answer = questions.ask_for_vault(dialog, location, for_chart=load_config(file).kubernetes is not None)
+        for message in relocate_vaults(file, answer):
+            dialog.show(message)
+        list_login(file)
 
 
 def _find_next_step(request: InitRequest, discovery: DiscoveredCluster) -> str:

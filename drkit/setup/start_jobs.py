@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from drkit.common import state
-from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.service.in_cluster.chart_release import ChartRelease
@@ -15,6 +14,7 @@ from drkit.service.schedule.install_service import install_schedule
 from drkit.service.schedule.job_records import lock_name
 from drkit.setup.chart.node_image import is_pushed, restore_image
 from drkit.setup.chart.secrets import update_secrets
+from drkit.setup.step_outcomes import attempt
 from drkit.vault.site import Site, open_site
 
 _log = logging.getLogger(__name__)
@@ -33,11 +33,7 @@ def start_jobs(file: Path, reporter: Reporter, *, may_ask: bool = True) -> Itera
         yield install_schedule(site.config, file, reporter if may_ask else None)
         return
 
-    try:
-        for message in _start_pods(site, reporter):
-            yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
-    except DrkitError as error:
-        yield Finding.from_error(error, _SUBJECT)
+    yield from attempt(_SUBJECT, _start_pods(site, reporter))
 
     local_scheduler = state.lock_holder(lock_name(site.config.cluster.name))
     if local_scheduler:
@@ -64,6 +60,6 @@ def _start_pods(site: Site, reporter: Reporter) -> Iterator[str]:
             yield f"imported drkit's image on {', '.join(nodes)}"
             release.restart_waiting_pods()
 
-    with reporter.task("waiting for drkit's pod"):
+    with reporter.task("drkit's pod", step="waiting for drkit's pod"):
         release.wait_for_service()
     yield "the jobs run in the cluster"

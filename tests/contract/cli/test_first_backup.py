@@ -48,11 +48,13 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
 ) -> None:
     address = re.sub(r":[^:]*@", "@", site.postgres.address(small_database))
     answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), ("Password", "mistyped")]
-    answers += [("Connection", address), ("Password", site.postgres.password), (f"[{small_database}]", "")]
-    places = [("Store", "me@host:dir"), ("Store", "/dev/null/backups"), ("Store", "")]
+    answers += [("Password", site.postgres.password), (f"[{small_database}]", "")]
+    places = [("Store", "me@host:dir"), ("Store", "/dev/null/backups"), ("Store", "ssh://me@127.0.0.1:1/./shop")]
+    corrections = [("Store", ""), ("Store", "backups")]
     screen = run_init(
-        site, [*answers, *places, ("NOTIFY_URL", ""), ("PING_URL", ""), PasswordManager().store_and_paste]
+        site, [*answers, *places, ("NOTIFY_URL", ""), ("PING_URL", ""), *corrections, PasswordManager().store_and_paste]
     )
+    assert screen.count("cannot be reached") == 2
     assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
     assert "the backup was restored in a test" in screen
     assert "step 1 of 2: back up" in screen
@@ -61,7 +63,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     assert f"{small_database}: AT RISK" in screen
     assert address in screen, "the user sees the connection string while typing it"
     assert site.postgres.password not in screen + site.config.read_text()
-    (error,) = re.findall(r"(?s)cannot connect.*?\n(?=Leave)", screen)
+    (error,) = re.findall(r"(?s)cannot connect.*?\n(?=Password)", screen)
     assert error.count("FATAL") == 1
     assert max(map(len, error.splitlines())) <= 80
     assert not re.search(r"\x1b\[(\d+;)?3\d[;m]", screen), "NO_COLOR is set"

@@ -18,7 +18,8 @@ from tests.support.guide_reader import fill_in
 from tests.support.http_sink import sink
 from tests.support.recovery_key import KEY_FILE, take_recovery_key
 from tests.support.runbooks import document, guide
-from tests.support.site import Site
+from tests.support.site import DRKIT, Site
+from tests.support.terminal import converse
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +81,26 @@ def test_backups_move_to_a_storage_box_as_its_guide_says(site: Site, small_datab
             box.full_key.with_suffix(".pub").read_text().split()[1]
             in (box.storage / ".ssh/authorized_keys").read_text()
         )
+
+
+@pytest.mark.hours
+def test_mistyped_address_is_corrected_until_it_has_a_backup(site: Site, small_database: str, tmp_path: Path) -> None:
+    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
+    mistyped = "ssh://me@127.0.0.1:1/./k3s"
+
+    with run_storage_box(tmp_path) as box:
+        script = f"ssh-add {box.full_key}; {DRKIT} init --database shop --vault {mistyped}"
+        answers = [
+            *(("Name", ""), ("NOTIFY_URL", ""), ("PING_URL", "")),
+            ("Store", f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}/./k3s"),
+            *(("host key", "y"), ("restricted keys", "n"), ("Store", ""), ("restricted keys", "y")),
+            *(("BUCKET_URL", ""), ("Paste it", "")),
+        ]
+        status, screen = converse(["ssh-agent", "sh", "-ec", script], answers, site.env())
+
+    assert status == 0, screen
+    assert "the backup was restored in a test" in screen
+    assert "already uses" in site.run("init", "--vault", mistyped, expect=2).err
 
 
 @pytest.mark.parametrize(("rows", "part"), [(10, "small-sources-1"), (300_000, "database-shop")])
