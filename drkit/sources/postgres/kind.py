@@ -216,7 +216,21 @@ class Globals(SourceKind[GlobalsDetails]):
         return verify_roles(call, roles_major(call))
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
-        return diff_value(new.name, "statements", self.details.of(old).digest, self.details.of(new).digest)
+        return [PointDifference(source=new.name, item="roles")] if self._differ(old, new) else []
+
+    def diff_archives(
+        self, old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
+    ) -> Iterable[PointDifference]:
+        from drkit.sources.postgres.role_diff import diff_roles
+        from drkit.sources.postgres.stored_dump import read_globals
+
+        if not self._differ(old, new):
+            return ()
+        return diff_roles(new.name, read_globals(vaults[old.vault], old), read_globals(vaults[new.vault], new))
+
+    def _differ(self, old: SourceEntry, new: SourceEntry) -> bool:
+        # The archives' checksums always differ, because each script has a random token.
+        return self.details.of(old).digest != self.details.of(new).digest
 
     @property
     def restorer(self) -> Restorer:

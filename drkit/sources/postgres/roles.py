@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from pathlib import Path
@@ -38,6 +39,8 @@ _CREATOR_OPTIONS = " WITH ADMIN OPTION, INHERIT FALSE, SET FALSE"
 """Since version 16, the user who creates a role gets this membership, and cannot grant it again."""
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
 _PASSWORD = re.compile(r" PASSWORD +E?'(?P<verifier>(?:[^']|'')*)'")
+_ATTRIBUTE = re.compile(r" (?P<name>CONNECTION LIMIT|VALID UNTIL|[A-Z]+)(?P<value> +E?'(?:[^']|'')*'| -?\d+)?")
+_SETTING = re.compile(rf" SET (?P<name>{_IDENTIFIER}) TO ")
 _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|BYPASSRLS)\b")
 """A new role has these anyway, and PostgreSQL lets only a role with the attribute mention it."""
 
@@ -259,6 +262,32 @@ def password_verifiers(sql: str) -> dict[str, str]:
             verifiers[_unquote(definition["role"])] = clause["verifier"]
 
     return verifiers
+
+
+def list_properties(sql: str) -> dict[str, dict[str, str]]:
+    """Return each role's properties, such as ``LOGIN`` or ``setting work_mem``. Their values can be secret."""
+    properties: dict[str, dict[str, str]] = defaultdict(dict)
+
+    for statement in split_statements(sql):
+        if definition := _ROLE_STATEMENT.match(statement):
+            properties[_unquote(definition["role"])] |= _parse_properties(definition["rest"])
+        elif membership := _MEMBERSHIP.match(statement):
+            name = f"membership in {_unquote(membership['group'])}"
+            properties[_unquote(membership["member"])][name] = membership["rest"]
+
+    return dict(properties)
+
+
+def _parse_properties(clauses: str) -> dict[str, str]:
+    if setting := _SETTING.match(clauses):
+        return {f"setting {_unquote(setting['name'])}": clauses}
+    if clauses.startswith(" IS "):
+        return {"comment": clauses}
+    if not clauses.startswith(" WITH "):
+        return {}
+
+    attributes = _ATTRIBUTE.findall(clauses.removeprefix(" WITH"))
+    return {name: value for name, value in attributes if not name.startswith("NO")}
 
 
 def preloaded_libraries(statement: str) -> list[str]:

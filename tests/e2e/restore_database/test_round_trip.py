@@ -55,10 +55,14 @@ def test_diff_shows_added_tables_and_changed_row_counts(site: Site, small_databa
     with site.connect(small_database) as connection:
         connection.execute("insert into customer (name) values ('one more')")
         connection.execute("create table added (id int)")
-    site.run("backup")
+        connection.execute(f"create role {small_database}")
+        site.run("backup")
+        connection.execute(f"drop role {small_database}")
+
     changes = {change["item"]: change for change in site.run("points", "diff", "--json").json()["changes"]}
     assert (changes["table public.customer"]["before"], changes["table public.customer"]["after"]) == (500, 501)
     assert changes["table public.added"]["change"] == "added"
+    assert changes[f"role {small_database}"]["change"] == "added"
     assert "table public.purchase" not in changes
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.sources.postgres.role_diff import diff_roles
 from drkit.sources.postgres.roles import created_roles, missing_role_statements, script_digest, split_statements
 
 SCRIPT = r"""
@@ -110,3 +111,21 @@ def test_arbitrary_role_names_are_parsed(roles: list[str], data: st.DataObject) 
 @given(st.text())
 def test_arbitrary_text_neither_hangs_nor_raises(text: str) -> None:
     missing_role_statements(text, [])
+
+
+def test_changes_are_named_without_their_values() -> None:
+    old = "CREATE ROLE former; CREATE ROLE app; ALTER ROLE app WITH NOSUPERUSER LOGIN PASSWORD 'an OLD one';"
+    new = """CREATE ROLE readers; CREATE ROLE app; ALTER ROLE app WITH SUPERUSER LOGIN PASSWORD 'it''s NEW';
+        ALTER ROLE app SET "app.key" TO 'secret'; GRANT readers TO app GRANTED BY postgres;"""
+
+    changes = list(diff_roles("globals/shop", old, new))
+
+    assert {change.item: change.change for change in changes} == {
+        "role app: PASSWORD": "changed",
+        "role app: SUPERUSER": "added",
+        "role app: membership in readers": "added",
+        "role app: setting app.key": "added",
+        "role former": "removed",
+        "role readers": "added",
+    }
+    assert {(change.before, change.after) for change in changes} == {(None, None)}
