@@ -186,7 +186,6 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
     results = history.results
     unrestored = {entry.step: entry.unrestored for entry in history.entries_of(StatusEntry) if entry.result}
     unverified = (step.source for step in plan.steps if step.id in results and results[step.id].unverified)
-    performed = {step_id for step_id, result in results.items() if not result.skipped}
     compared = {item for result in results.values() for item in result.compared}
     not_compared = {item for result in results.values() for item in result.not_compared}
 
@@ -204,7 +203,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         differing_objects=sum(result.differing_objects for result in results.values()),
         unverified=(*plan.skipped, *unverified),
         compared=tuple(sorted(compared - not_compared)),
-        loaded=tuple(step.source for step in plan.steps if step.loads_source and step.id in performed),
+        loaded=tuple(dict.fromkeys(_loaded_sources(plan, history))),
         sites={name: addresses for result in results.values() for name, addresses in result.sites.items()},
         roles_created=tuple(dict.fromkeys(role for result in results.values() for role in result.roles_created)),
         warnings=tuple(dict.fromkeys((*plan.warnings, *_texts(history, "warning")))),
@@ -220,6 +219,18 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         attempts=tuple(attempts),
         report=state.state_dir() / "reports" / slug(plan.target) / f"{history.restore_id}.html",
     )
+
+
+def _loaded_sources(plan: RestorePlan, history: RestoreHistory) -> Iterator[str]:
+    results = history.results
+    for step in plan.steps:
+        result = results.get(step.id)
+        if result is None or result.skipped or not step.source:
+            continue
+
+        # A database that was recovered from the WAL can arrive with its server's files, and is then only compared.
+        if step.loads_source or result.compared:
+            yield step.source
 
 
 def _replay(plan: RestorePlan, history: RestoreHistory) -> tuple[list[AttemptReport], list[StepReport]]:

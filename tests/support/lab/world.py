@@ -78,6 +78,7 @@ def restore_on_blank_machine(world: World, old: AdminMachine, options: str = "")
     screen = machine.type(f"{command} {options}", [world.password_manager.paste])
     assert re.search(r"back: .*docfast\..* at \d", screen)
     assert re.search(r"back: .*volumes/wiki/pages", screen)
+    assert re.search(r"back: .*database/postgres/main-db/", screen)
 
     return machine
 
