@@ -170,7 +170,8 @@ def probe_old_cluster(context: RestoreContext, *, again: bool = False) -> old_cl
     address_reused = any(endpoint.addresses & new_addresses for endpoint in endpoints)
 
     deleted = {server.name for server in servers if server.off and not server.exists}
-    if again and len(deleted) == len(servers):
+    are_deleted = bool(servers) and len(deleted) == len(servers)
+    if again and are_deleted:
         endpoints = tuple(endpoint for endpoint in endpoints if endpoint.node not in deleted)
 
     urls = [check for check in checks if not _may_have_moved(context, check)]
@@ -181,7 +182,9 @@ def probe_old_cluster(context: RestoreContext, *, again: bool = False) -> old_cl
     # A dead cluster lets both kinds of probe run into their timeouts.
     with process.thread_pool(1, "old-cluster") as pool:
         answers = pool.submit(health_urls.probe_health_urls, urls)
-        probed = old_cluster.probe_machines(endpoints, new_addresses, has_health_urls=bool(checks))
+        probed = old_cluster.probe_machines(
+            endpoints, new_addresses, has_health_urls=bool(checks), are_deleted=are_deleted
+        )
         serving = tuple(answer for answer in answers.result() if answer.address not in new_addresses)
 
     return replace(probed, servers=servers, serving=serving)

@@ -50,6 +50,8 @@ from drkit.providers.hetzner.project import resource_addresses
 _log = logging.getLogger(__name__)
 
 _CONNECT_SECONDS = 5.0
+_CONNECT_SECONDS_IF_DELETED = 1.25
+"""For a probe that only confirms the provider's report. Linux repeats a lost first packet after one second."""
 
 
 OLD_IS_DEAD_HINT = (
@@ -197,31 +199,40 @@ def resolve_host(host: str) -> frozenset[str]:
 
 
 def probe_machines(
-    candidates: Sequence[OldEndpoint], new_addresses: Collection[str], *, has_health_urls: bool
+    candidates: Sequence[OldEndpoint],
+    new_addresses: Collection[str],
+    *,
+    has_health_urls: bool,
+    are_deleted: bool = False,
 ) -> OldClusterState:
-    """Return what the probes show, without the provider's report. New machines may have reused old addresses."""
+    """Return what the probes show, without the provider's report. New machines may have reused old addresses.
+
+    Args:
+        are_deleted: the provider reports all old machines as deleted, so no decision rests on their silence.
+    """
+    seconds = _CONNECT_SECONDS_IF_DELETED if are_deleted else _CONNECT_SECONDS
     endpoints = tuple(endpoint for endpoint in candidates if endpoint.addresses.isdisjoint(new_addresses))
     is_conclusive = partial(is_timeout_conclusive, routes=read_routes(), has_health_urls=has_health_urls)
 
     return OldClusterState(
         endpoints=endpoints,
-        responding=probe_endpoints(endpoints),
+        responding=probe_endpoints(endpoints, seconds),
         servers=(),
         address_reused=len(endpoints) < len(candidates),
         inconclusive=tuple(endpoint for endpoint in endpoints if not any(map(is_conclusive, endpoint.addresses))),
     )
 
 
-def probe_endpoints(candidates: Sequence[OldEndpoint]) -> tuple[OldEndpoint, ...]:
+def probe_endpoints(candidates: Sequence[OldEndpoint], seconds: float = _CONNECT_SECONDS) -> tuple[OldEndpoint, ...]:
     """Return the endpoints that respond. A refused connection counts, because the machine is up."""
     with ThreadPoolExecutor(max(1, len(candidates)), "probe") as pool:
-        results = list(pool.map(_host_responds, candidates))
+        results = list(pool.map(partial(_host_responds, seconds=seconds), candidates))
     return tuple(endpoint for endpoint, responds in zip(candidates, results, strict=True) if responds)
 
 
-def _host_responds(endpoint: OldEndpoint) -> bool:
+def _host_responds(endpoint: OldEndpoint, seconds: float) -> bool:
     try:
-        with socket.create_connection((endpoint.host, endpoint.port), timeout=_CONNECT_SECONDS):
+        with socket.create_connection((endpoint.host, endpoint.port), timeout=seconds):
             return True
     except ConnectionRefusedError:
         return True

@@ -112,15 +112,19 @@ class CheckPodNetwork(Step):
                 raise RestoreFailed(message, _HINT)
             call.warn(message)
 
-        # Traffic moves next. A load balancer whose first check fails needs several intervals to trust a node again.
-        poll(partial(_is_ingress_ready, api), seconds=_INGRESS_SECONDS, interval=_POLL_SECONDS)
+        _wait_for_ingress(api)
 
 
-def _is_ingress_ready(api: KubeApi) -> bool:
-    view = ClusterView().read(api, (*WORKLOAD_VIEWS, PodView))
-    controllers = [workload for workload in view.workloads if workload.is_ingress]
+def _wait_for_ingress(api: KubeApi) -> None:
+    """Wait before traffic moves: a load balancer whose first check fails needs several intervals to trust a node."""
+    workloads = ClusterView().read(api, WORKLOAD_VIEWS)
+    controllers = [workload for workload in workloads.workloads if workload.is_ingress]
 
-    return all(pod.ready for controller in controllers for pod in view.pods_of(controller))
+    def are_all_ready() -> bool:
+        view = workloads.read(api, [PodView])
+        return all(pod.ready for controller in controllers for pod in view.pods_of(controller))
+
+    poll(are_all_ready, seconds=_INGRESS_SECONDS, interval=_POLL_SECONDS)
 
 
 def _find_problems(api: KubeApi, machines: TargetMachines) -> list[str]:

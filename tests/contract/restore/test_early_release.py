@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.api import Object, list_items
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import RestoreFailed
 from drkit.common.waiting import poll
@@ -31,8 +31,9 @@ from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.results import GivenUp, StepResult
 from tests.support.builders import source
+from tests.support.kube import api_server
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, MemoryApi, memory_api, resource
-from tests.support.kube.gate_objects import cluster_role, held, held_in_cluster, mounts, workload
+from tests.support.kube.gate_objects import cluster_role, held, held_in_cluster, mounts, pod_of, workload
 from tests.support.restore.planning import REFERENCE, config, make_backup, plan_restore, reference_sources
 from tests.support.restore.step_runner import FakeStep, StepRunner
 
@@ -293,3 +294,18 @@ def test_volume_that_is_given_up_keeps_its_pods_at_the_gate(rebuild: Rebuild) ->
     gates = [Gate.model_validate_json(policy["metadata"]["annotations"]["drkit.dev/gate"]) for policy in policies]
     assert len(gates) > 1
     assert all("cloud" in held(gate, rebuild.client) for gate in gates)
+
+
+def test_only_waiting_pods_that_come_back_are_replaced_when_the_gate_opens(rebuild: Rebuild) -> None:
+    replicas = workload("shop/web-5d4f9", "ReplicaSet")
+    job = workload("shop/migrate", "Job")
+    for pod in (pod_of(replicas, "waits"), pod_of(replicas, "runs", node="k3s-w1"), pod_of(job, "waits")):
+        rebuild.api.add(api_server.PODS, pod)
+    rebuild.plan()
+
+    with rebuild.attempt() as attempt:
+        rebuild.finish_load.set()
+        attempt.result()
+
+    remaining = list_items(rebuild.client, "/api/v1/pods")
+    assert {pod["metadata"]["name"] for pod in remaining} == {"web-5d4f9-runs", "migrate-waits"}

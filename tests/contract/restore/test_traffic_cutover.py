@@ -33,6 +33,7 @@ from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import client
 from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import FakeStep, summary_of, write_journal
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -88,7 +89,7 @@ def test_live_cluster_is_not_powered_off_without_consent(
     case = start_restore(api, tmp_path, port)
     case.with_options()
     if silent:
-        monkeypatch.setattr("drkit.restore.old_cluster.probe_endpoints", lambda _: ())
+        monkeypatch.setattr("drkit.restore.old_cluster.probe_endpoints", lambda *_: ())
     before = old_cluster.project_state(api)
     for work in (
         case.preflight,
@@ -116,6 +117,18 @@ def test_live_cluster_with_a_managed_load_balancer_fails_preflight(
         case.preflight()
     assert "--old-is-dead" in refused.value.hint
     case.with_options(old_is_dead=True).preflight()
+
+
+def test_answer_of_a_deleted_machine_stops_the_restore(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    """The provider's report shortens the probe, but does not replace it."""
+    case = start_restore(api, tmp_path, port)
+    for server in client(api).servers.get_all():
+        if server.name in old_cluster.NODES:
+            server.delete()
+    until(lambda: not any(server.exists for server in probe_old_cluster(case.context).servers))
+
+    with pytest.raises(PreflightFailed, match="k3s-mgr at 127"):
+        case.preflight()
 
 
 def test_a_new_machine_with_an_old_address_is_not_the_old_cluster(

@@ -23,6 +23,8 @@ from drkit.restore.undo_run import UndoResult
 from drkit.service.status.live_cluster import read_live_cluster
 from drkit.sources.objects.gate import admission_policy, application_steps, live_steps
 from drkit.sources.objects.gate.admission_policy import read_gate
+from drkit.sources.objects.gate.model import Gate, GateStage
+from drkit.sources.objects.gate.old_api_servers import find_old_api_servers, remove_api_endpoints
 from drkit.steps.base import StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.request import RestoreRequest
@@ -201,6 +203,36 @@ def test_status_names_the_gate_of_a_killed_undo(wiki: LiveWiki) -> None:
 
     assert starts == [("web", "good")]
     assert read_live_cluster(wiki.site.config).findings == ()
+
+
+def test_old_api_server_cannot_return_to_the_service(wiki: LiveWiki) -> None:
+    """The test writes the endpoints as an API server does while its datastore still announces an old one."""
+    path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes"
+    old, new, joining = "192.0.2.1", "192.0.2.2", "192.0.2.3"
+
+    def announce(*addresses: str) -> None:
+        wiki.api.patch(path, {"endpoints": [{"addresses": [address]} for address in addresses]})
+
+    header = {"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": {"name": "kubernetes"}}
+    wiki.api.apply(path, {**header, "addressType": "IPv4"}, dry_run=False)
+    announce(old, new)
+    assert find_old_api_servers(wiki.api, [joining]) == (), "either address could be the user's choice"
+
+    gate = Gate(stage=GateStage.REBUILDING, old_api_servers=find_old_api_servers(wiki.api, [new, joining]))
+    admission_policy.store_gate(wiki.api, gate)
+    try:
+        admission_policy.wait_until_enforced(wiki.api, gate)
+        remove_api_endpoints(wiki.api, gate.old_api_servers)
+
+        with pytest.raises(KubeRefused, match="drkit-gate"):
+            announce(old, new)
+        assert [endpoint["addresses"] for endpoint in wiki.api.get(path)["endpoints"]] == [[new]]
+
+        announce()  # the only API server restarts
+        announce(new, joining)
+    finally:
+        admission_policy.remove_gate(wiki.api)
+        wiki.api.delete(path)
 
 
 def application_manifests() -> dict[str, Object]:

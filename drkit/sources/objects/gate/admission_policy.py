@@ -7,6 +7,8 @@ In a closed namespace, the policy denies four requests unless there is a pass:
 - The scheduler's choice of a node for a claim. It precedes the binding, and would create the volume on any node.
 - Creating the Job of a CronJob. Otherwise all missed runs would start at once when the gate opens.
 
+It also denies listing an API server of the old cluster as an endpoint; see ``old_api_servers``.
+
 The passes are part of the expressions, and the policy has no parameter object. So one request changes all of the gate.
 """
 
@@ -48,6 +50,13 @@ _RULES: Final = [
     },
     {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": ["persistentvolumeclaims"]},
     {"apiGroups": ["batch"], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["jobs"]},
+    {
+        "apiGroups": ["discovery.k8s.io"],
+        "apiVersions": ["v1"],
+        "operations": ["UPDATE"],
+        "resources": ["endpointslices"],
+        "resourceNames": ["kubernetes"],
+    },
 ]
 
 # The expressions are in CEL. A generated name ends with five characters of this alphabet (k8s.io/apimachinery,
@@ -73,6 +82,11 @@ _ALLOWED_BY_KIND: Final = {
     "Job": """
         object.metadata.?ownerReferences.orValue([]).all(
             owner, owner.kind != 'CronJob' || request.namespace + '/' + owner.name in variables.cronJobs
+        )
+    """,
+    "EndpointSlice": """
+        variables.oldApiServers.all(
+            address, object.?endpoints.orValue([]).all(endpoint, !(address in endpoint.addresses))
         )
     """,
 }
@@ -172,6 +186,7 @@ def build_policy(gate: Gate) -> Object:
         "claims": json.dumps(gate.passes.claims),
         "cronJobs": json.dumps(gate.passes.cron_jobs),
         "provisioners": json.dumps(gate.passes.provisioners),
+        "oldApiServers": json.dumps(gate.old_api_servers),
         "isListedPod": _IS_LISTED_POD,
     }
     validations = [
@@ -213,5 +228,5 @@ def _build_binding(policy: Object) -> Object:
 
 def _probe_name(gate: Gate) -> str:
     """Return a name that depends on what the gate holds. Other changes of its state need no new proof."""
-    enforced = gate.model_dump_json(include={"stage", "namespaces", "passes"})
+    enforced = gate.model_dump_json(include={"stage", "namespaces", "passes", "old_api_servers"})
     return _PROBE_PREFIX + hashlib.sha256(enforced.encode()).hexdigest()[:16]

@@ -16,13 +16,20 @@ from operator import not_
 from typing import Final
 
 from drkit.cluster.kube import fields, restorable
-from drkit.cluster.kube.api import KubeApi, Object, patch_if_exists
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, patch_if_exists
 from drkit.common.errors import DrkitError, KubeRefused, RestoreFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.sources.objects.gate.admission_policy import read_gate, remove_gate, store_gate, wait_until_enforced
-from drkit.sources.objects.gate.cluster_pods import PODS, WORKLOAD_KINDS, ClusterPods, belongs_to, is_on_node
+from drkit.sources.objects.gate.cluster_pods import (
+    PODS,
+    WORKLOAD_KINDS,
+    ClusterPods,
+    belongs_to,
+    is_expected,
+    is_on_node,
+)
 from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage
 from drkit.sources.objects.gate.passes import PodVerdicts, is_refused
 from drkit.sources.objects.restore.workloads import controller_identity
@@ -35,6 +42,8 @@ _REVIEW_SECONDS: Final = 5.0
 _STOP_SECONDS: Final = 120.0
 """How long a pod may take to stop, in addition to its grace period."""
 _WAKE_ANNOTATION: Final = "drkit.dev/gate-opened"
+_REPLACING_KINDS: Final = ("ReplicaSet", "StatefulSet", "DaemonSet")
+"""A Job would count a deleted pod as a failure."""
 _MAX_LISTED: Final = 10
 
 _log = logging.getLogger(__name__)
@@ -130,9 +139,11 @@ class Gatekeeper:
                 store_gate(api, new)
 
             freed = [pod for pod in verdicts.pods if is_refused(pod, old) and not is_refused(pod, new)]
-            if freed:
+            pending = [pod for pod in verdicts.pods if _is_worth_replacing(pod, old, new)]
+            if freed or pending:
                 wait_until_enforced(api, new)
                 _wake_controllers(api, freed)
+                _replace_pending_pods(api, pending)
             new = _recreate_stopped_pods(api, new)
 
             if new.stage is GateStage.WAITING and new.is_open:
@@ -235,6 +246,29 @@ def _wake_controllers(api: KubeApi, expected_pods: Iterable[Object]) -> None:
                 patch_if_exists(api, path, {"metadata": {"annotations": {_WAKE_ANNOTATION: value}}})
         except KubeRefused as error:
             _log.info("cannot wake %s %s/%s, which tries again by itself: %s", kind, namespace, name, error.reason)
+
+
+def _is_worth_replacing(pod: Object, old: Gate, new: Gate) -> bool:
+    """Return whether a pod has waited for its namespace to open, and has a controller that replaces it at once."""
+    owner = controller_identity(pod)
+    if owner is None or is_expected(pod) or is_on_node(pod):
+        return False
+
+    kind, namespace, _name = owner
+    return kind in _REPLACING_KINDS and old.holds(pod) and not new.closes(namespace)
+
+
+def _replace_pending_pods(api: KubeApi, pods: Iterable[Object]) -> None:
+    """Delete the pods that have no node yet. The scheduler delays a refused pod for up to ten seconds."""
+    for pod in pods:
+        path = PODS.object_path(*fields.namespaced_name(pod))
+
+        try:
+            current = get_if_exists(api, path)
+            if current and not is_on_node(current):
+                api.delete(path, uid=pod["metadata"]["uid"])
+        except KubeRefused as error:
+            _log.info("cannot replace pod %s, which starts by itself: %s", fields.qualified_name(pod), error.reason)
 
 
 def _recreate_stopped_pods(api: KubeApi, gate: Gate) -> Gate:

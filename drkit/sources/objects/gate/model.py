@@ -84,6 +84,8 @@ class Gate(Value):
     """The workloads that pass although they use awaited data, because a dump is saved or loaded in their pod."""
     stopped_pods: tuple[Object, ...] = ()
     """The manifests of stopped pods that no controller would recreate."""
+    old_api_servers: tuple[str, ...] = ()
+    """The addresses to which the Service ``kubernetes`` must not lead in the stage ``REBUILDING``."""
 
     namespaces: tuple[str, ...] = ()
     """The closed namespaces. The stage ``REBUILDING`` closes all, including those that do not exist yet."""

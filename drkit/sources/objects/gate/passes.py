@@ -118,15 +118,28 @@ class PodVerdicts:
         prefixes = {name_prefix(pod) for pod in passing} - unsafe_prefixes
         named_pods = [pod for pod in passing if name_prefix(pod) not in prefixes]
 
+        claims = [claim for pod in passing for claim in claims_of(pod)]
+
         return Passes(
             pods=_sorted_names(fields.qualified_name(pod) for pod in named_pods),
             prefixes=_sorted_names(prefixes),
-            claims=_sorted_names(claim for pod in passing for claim in claims_of(pod)),
+            claims=_sorted_names([*claims, *self._first_database_claims()]),
             cron_jobs=_sorted_names(cron_job for pod in passing if (cron_job := cron_job_of(pod))),
             provisioners=_sorted_names(
                 f"system:serviceaccount:{namespace}:{name}" for namespace, name in self._required.provisioners
             ),
         )
+
+    def _first_database_claims(self) -> set[Ref]:
+        """Return the claims with which the recreated PostgreSQL clusters start. An early pass saves them a refusal."""
+        if self._gate.stage is not GateStage.REBUILDING:
+            return set()
+
+        locations = [data.location for data in self._gate.awaits]
+        clusters = {location.cluster for location in locations if location.cluster}
+        awaited_claims = {claim for location in locations for claim in location.claims}
+
+        return {Ref(namespace, f"{name}-1") for namespace, name in clusters} - awaited_claims
 
     def _is_needed_early(self, pod: Object, used: Sequence[AwaitedData]) -> bool:
         """Return whether the restore of other data may wait for a pod that has data of its own."""

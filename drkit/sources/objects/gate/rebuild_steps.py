@@ -16,9 +16,12 @@ from drkit.common.values import Ref, Timestamp
 from drkit.sources.objects.gate.admission_policy import REMOVE_COMMAND
 from drkit.sources.objects.gate.keeper import gatekeeper, planned_data
 from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, MissingProof
+from drkit.sources.objects.gate.old_api_servers import find_old_api_servers, remove_api_endpoints
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import DataLocation
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.target.admin_api import admin_api
+from drkit.target.machines import TargetMachines
 
 
 class CloseGate(Step):
@@ -44,7 +47,13 @@ class CloseGate(Step):
         if context.policies.isolates_workloads:
             gate = gate.replace(missing_proof=MissingProof.ALL)
 
+        api = admin_api(call)
+        old_api_servers = find_old_api_servers(api, context.shared(TargetMachines).addresses())
+        gate = gate.replace(old_api_servers=old_api_servers)
+
         keeper.close(gate.awaiting([*_pending_claims(context), *planned_data(context)]))
+        if old_api_servers:
+            remove_api_endpoints(api, old_api_servers)
 
 
 def _pending_claims(context: RestoreContext) -> Iterator[AwaitedData]:
@@ -125,7 +134,7 @@ def _release(call: StepCall, stage: GateStage, *, missing: set[str]) -> Gate | N
     keeper = gatekeeper(call)
     awaits = tuple(data for data in planned_data(call.context) if data.source in missing)
 
-    gate = keeper.change(lambda old: old.replace(stage=stage, awaits=awaits, servers=()))
+    gate = keeper.change(lambda old: old.replace(stage=stage, awaits=awaits, servers=(), old_api_servers=()))
 
     # A database server was started for its dump. If that was given up, it must not serve what it has.
     keeper.stop_users([data for data in awaits if data.location.server])

@@ -56,6 +56,14 @@ def test_no_operator_passes_before_the_isolation_is_proved() -> None:
     }
 
 
+def test_first_claim_of_a_recreated_database_passes_before_it_exists() -> None:
+    gate = Gate(stage=GateStage.REBUILDING, awaits=(ORDERS,))
+    same_name = AwaitedData(source="volumes/shop/db-1", location=DataLocation(claims=(Ref("shop", "db-1"),)))
+
+    assert decide(gate, workload("shop/web")).passes.claims == ("shop/db-1",)
+    assert decide(gate.awaiting([same_name]), workload("shop/web")).passes.claims == ()
+
+
 def test_rebuild_lets_through_only_what_it_needs_whatever_the_names_are() -> None:
     webhook = {"clientConfig": {"service": {"namespace": "certificates", "name": "hook"}}}
     not_ready = {"key": "node.kubernetes.io/not-ready", "operator": "Exists"}
