@@ -14,8 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-import hcloud
-
 from bench.backup_tools import run
 from bench.figures import SECONDS, TIMES, Figure, Results
 from bench.labs import DRKIT, temporary_lab
@@ -27,7 +25,7 @@ from drkit_lab import docker_engine, running
 from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, LabFiles, write_separate_config
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
-from drkit_lab.practice import find_workload_archive
+from drkit_lab.practice import delete_servers, find_workload_archive
 from drkit_lab.rehearse import SiteClient, declare_coredns_patch, site_clients
 
 _CASE = "rebuild"
@@ -66,7 +64,7 @@ def measure(testbed: Testbed, results: Results, rounds: int, baseline: Path | No
 
             for number in range(rounds):
                 for version in versions:
-                    _delete_servers(api)
+                    delete_servers(api.token, api.endpoint)
                     results.raw.append(_time_restore(testbed, api, version, site, f"restore-{number}"))
 
                 versions.reverse()  # so that no version always runs first
@@ -85,14 +83,6 @@ def _prepare_versions(files: LabFiles, baseline: Path | None) -> list[_Version]:
         _Version(name, program, write_separate_config(files.config, f"bench-{name}"))
         for name, program in programs.items()
     ]
-
-
-def _delete_servers(api: HetznerStandIn) -> None:
-    client = hcloud.Client(api.token, api.endpoint, poll_interval=0.2)
-
-    deletions = [server.delete() for server in client.servers.get_all()]
-    for deletion in deletions:
-        deletion.wait_until_finished()
 
 
 def _time_restore(

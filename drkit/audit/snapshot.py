@@ -152,6 +152,11 @@ class AuditSnapshot(ClusterView):
         versions = (fields.parse_version(node.version) for node in self.servers or self.nodes)
         return min((version for version in versions if version), default=None)
 
+    def all_nodes_have(self, minimum: tuple[int, int, int]) -> bool:
+        """Return whether every node is known to run at least this version of Kubernetes."""
+        versions = [fields.parse_version(node.version) for node in self.nodes]
+        return all(version is not None and version >= minimum for version in versions)
+
     def k3s_args(self, node: NodeView) -> tuple[str, ...]:
         """Return the arguments that k3s has recorded on the Node object, or else those from its files."""
         return node.k3s_args or self.configured_args.get(node.name, ())

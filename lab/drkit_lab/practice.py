@@ -50,21 +50,26 @@ def lose_servers(engine: DockerClient, name: str, reporter: Reporter) -> list[st
     """
     with ensure_hetzner_api(engine, name, reporter, images=None) as variables:
         token = _find_files(engine, name).secret(HCLOUD_TOKEN)
-        client = hcloud.Client(token, variables[_ENDPOINT_VARIABLE], poll_interval=0.2)
-        hetzner_servers = client.servers.get_all()
-
-        deletions = [server.delete() for server in hetzner_servers]
-        for deletion in deletions:
-            deletion.wait_until_finished()
+        deleted = delete_servers(token, variables[_ENDPOINT_VARIABLE])
 
     # The API does not know the nodes that the provider "lab" has created since the shell started.
     remaining_nodes = running.list_restored_nodes(engine, running.require_lab(engine, name))
     for container in remaining_nodes.values():
         container.remove(force=True, v=True)
 
-    deleted = {str(server.name) for server in hetzner_servers}
-    deleted.update(remaining_nodes)
-    return sorted(deleted)
+    return sorted({*deleted, *remaining_nodes})
+
+
+def delete_servers(token: str, endpoint: str) -> list[str]:
+    """Delete all servers of the stand-in for Hetzner's API, and return their names."""
+    client = hcloud.Client(token, endpoint, poll_interval=0.2)
+    servers = client.servers.get_all()
+
+    deletions = [server.delete() for server in servers]
+    for deletion in deletions:
+        deletion.wait_until_finished()
+
+    return [str(server.name) for server in servers]
 
 
 def find_workload_archive(engine: DockerClient, name: str, reporter: Reporter) -> Path | None:

@@ -136,6 +136,10 @@ def _in_pod_template(**pod_spec: Any) -> Object:
     return {"template": {"spec": pod_spec}}
 
 
+def _is_stateless(workload: WorkloadView) -> bool:
+    return isinstance(workload, DeploymentView) and not workload.claims
+
+
 def _has_redundant_agents(snapshot: AuditSnapshot) -> bool:
     """Return whether applications can fail over between agents, and leave the k3s servers to the control plane."""
     return bool(snapshot.servers) and len(snapshot.agents) > 1
@@ -170,7 +174,7 @@ def _place_dns(snapshot: AuditSnapshot, dns: WorkloadView) -> Iterator[Tuning]:
 
 def _keep_redundant(snapshot: AuditSnapshot, workload: WorkloadView, *, min_replicas: int) -> Iterator[Tuning]:
     """Give a stateless Deployment enough replicas, spread them over nodes, and protect them from drains."""
-    if not isinstance(workload, DeploymentView) or workload.claims:
+    if not _is_stateless(workload):
         _log.info("not scaling or spreading %s: it has a volume claim, or is not a Deployment", workload.subject)
         return
 
@@ -305,7 +309,7 @@ def _add_budget(
 
 
 def _evict_sooner(snapshot: AuditSnapshot, workload: WorkloadView, profile: FailoverProfile) -> Iterator[Tuning]:
-    if not isinstance(workload, DeploymentView) or workload.claims:
+    if not _is_stateless(workload):
         return
 
     seconds = eviction_delay(snapshot, workload).seconds
@@ -365,10 +369,9 @@ def _readiness_patch(workload: WorkloadView) -> Object | None:
 
 def _serve_until_removed(snapshot: AuditSnapshot, workload: WorkloadView) -> Iterator[Tuning]:
     """Delay the stop of pods that a drain evicts while others take their requests."""
-    is_stateless = isinstance(workload, DeploymentView) and not workload.claims
     has_other_pods = workload.is_dns or workload.is_ingress or workload.replicas > 1
 
-    if is_stateless and has_other_pods:
+    if _is_stateless(workload) and has_other_pods:
         yield from _delay_stop(snapshot, workload, [container.name for container in workload.containers])
 
 
@@ -376,8 +379,7 @@ def _delay_stop(
     snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, container_names: Sequence[str]
 ) -> Iterator[Tuning]:
     """Let evicted pods keep serving for a moment: Kubernetes stops a pod while it is still removing its endpoints."""
-    versions = [fields.parse_version(node.version) for node in snapshot.nodes]
-    if any(version is None or version < _SLEEP_ACTION_SINCE for version in versions):
+    if not snapshot.all_nodes_have(_SLEEP_ACTION_SINCE):
         _log.info("not delaying the stop of %s: that needs Kubernetes 1.30", owner.subject)
         return
 
@@ -512,10 +514,9 @@ def _move_to_servers(operator: WorkloadView, servers: Sequence[NodeView]) -> Tun
     server_label = {CONTROL_PLANE_LABEL: servers[0].labels.get(CONTROL_PLANE_LABEL, "true")}
 
     tolerations = list(fields.items(operator.raw_pod_spec, "tolerations"))
-    for taint in (taint for server in servers for taint in server.taints):
+    for taint in (taint for server in servers for taint in server.permanent_taints):
         needed = {"key": taint.key, "operator": "Exists", "effect": taint.effect}
-        is_temporary = taint.key.startswith("node.kubernetes.io/")
-        if not is_temporary and needed not in tolerations:
+        if needed not in tolerations:
             tolerations.append(needed)
 
     template = _in_pod_template(nodeSelector=selector | server_label, tolerations=tolerations)

@@ -40,7 +40,6 @@ from drkit.audit.node_loss_timing import grace_period
 from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster import addons
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
-from drkit.cluster.kube import fields
 from drkit.cluster.views.data import LeaseView
 from drkit.cluster.views.network import IngressView
 from drkit.cluster.views.workloads import AutoscalerView, WorkloadView
@@ -194,7 +193,7 @@ def _choose_timing(
     snapshot: AuditSnapshot, profile: FailoverProfile, declared: FailoverConfig | None
 ) -> NodeTiming | None:
     """Return the timing to declare for the nodes. None leaves them with the user's own, stricter settings."""
-    timing = profile.nodes if _supports_kubelet_drop_ins(snapshot) else _TIMING_WITH_DEFAULT_HEARTBEAT
+    timing = profile.nodes if snapshot.all_nodes_have(KUBELET_DROP_INS_SINCE) else _TIMING_WITH_DEFAULT_HEARTBEAT
 
     current_grace = grace_period(snapshot).seconds
     if current_grace < timing.grace:
@@ -202,11 +201,6 @@ def _choose_timing(
         return declared.nodes if declared else None
 
     return timing
-
-
-def _supports_kubelet_drop_ins(snapshot: AuditSnapshot) -> bool:
-    versions = [fields.parse_version(node.version) for node in snapshot.nodes]
-    return all(version is not None and version >= KUBELET_DROP_INS_SINCE for version in versions)
 
 
 def _order_steps(
@@ -309,7 +303,7 @@ def _find_limits(
     snapshot: AuditSnapshot, section: FailoverConfig, backend_by_url: Mapping[str, WorkloadView | None]
 ) -> Iterator[str]:
     """Yield notes on what the plan cannot improve, and on the side effects of applying it."""
-    if not _supports_kubelet_drop_ins(snapshot):
+    if not snapshot.all_nodes_have(KUBELET_DROP_INS_SINCE):
         grace = _TIMING_WITH_DEFAULT_HEARTBEAT.grace
         yield f"k3s before 1.32 reads no kubelet drop-ins, so the shortest grace period is {grace} s"
     if len(snapshot.servers) > 1 and section.nodes:

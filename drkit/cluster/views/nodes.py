@@ -66,11 +66,14 @@ class NodeView(ObjectView):
         return self.condition("EtcdIsVoter").status in {"", "True"}
 
     @property
+    def permanent_taints(self) -> list[NodeTaint]:
+        """The taints except those that the control plane adds and removes as the state of the node changes."""
+        return [taint for taint in self.taints if not taint.key.startswith("node.kubernetes.io/")]
+
+    @property
     def accepts_workloads(self) -> bool:
         """Whether no permanent taint keeps ordinary pods off the node."""
-        # The control plane adds and removes the node.kubernetes.io taints as the state of the node changes.
-        permanent = (taint for taint in self.taints if not taint.key.startswith("node.kubernetes.io/"))
-        return not any(taint.effect in {"NoSchedule", "NoExecute"} for taint in permanent)
+        return not any(taint.effect in {"NoSchedule", "NoExecute"} for taint in self.permanent_taints)
 
     @property
     def pod_ranges(self) -> tuple[str, ...]:
