@@ -31,7 +31,6 @@ from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.results import GivenUp, StepResult
 from tests.support.builders import source
-from tests.support.kube import api_server
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, MemoryApi, memory_api, resource
 from tests.support.kube.gate_objects import cluster_role, held, held_in_cluster, mounts, pod_of, workload
 from tests.support.restore.planning import REFERENCE, config, make_backup, plan_restore, reference_sources
@@ -299,8 +298,10 @@ def test_volume_that_is_given_up_keeps_its_pods_at_the_gate(rebuild: Rebuild) ->
 def test_only_waiting_pods_that_come_back_are_replaced_when_the_gate_opens(rebuild: Rebuild) -> None:
     replicas = workload("shop/web-5d4f9", "ReplicaSet")
     job = workload("shop/migrate", "Job")
+    pods = resource("pods", "Pod")
+    rebuild.api.resources.append(pods)
     for pod in (pod_of(replicas, "waits"), pod_of(replicas, "runs", node="k3s-w1"), pod_of(job, "waits")):
-        rebuild.api.add(api_server.PODS, pod)
+        rebuild.api.add(pods, pod)
     rebuild.plan()
 
     with rebuild.attempt() as attempt:

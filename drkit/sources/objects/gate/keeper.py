@@ -30,7 +30,7 @@ from drkit.sources.objects.gate.cluster_pods import (
     is_expected,
     is_on_node,
 )
-from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage
+from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, name_prefix
 from drkit.sources.objects.gate.passes import PodVerdicts, is_refused
 from drkit.sources.objects.restore.workloads import controller_identity
 from drkit.steps.base import RestoreContext, StepCall
@@ -249,13 +249,16 @@ def _wake_controllers(api: KubeApi, expected_pods: Iterable[Object]) -> None:
 
 
 def _is_worth_replacing(pod: Object, old: Gate, new: Gate) -> bool:
-    """Return whether a pod has waited for its namespace to open, and has a controller that replaces it at once."""
+    """Return whether a pod has waited for data, and would at once get a replacement that passes the new gate."""
     owner = controller_identity(pod)
     if owner is None or is_expected(pod) or is_on_node(pod):
         return False
 
     kind, namespace, _name = owner
-    return kind in _REPLACING_KINDS and old.holds(pod) and not new.closes(namespace)
+    data_has_arrived = (old.stage, old.awaits) != (new.stage, new.awaits)
+    replacement_passes = not new.closes(namespace) or name_prefix(pod) in new.passes.prefixes
+
+    return kind in _REPLACING_KINDS and old.holds(pod) and data_has_arrived and replacement_passes
 
 
 def _replace_pending_pods(api: KubeApi, pods: Iterable[Object]) -> None:
