@@ -11,7 +11,6 @@ import pytest
 import typer.main
 
 from bench import failover
-from drkit.audit.failover.report import FailoverReport
 from drkit.cli.main import app
 from drkit.config.loader import parse_config
 from tests.support import ROOT
@@ -80,8 +79,4 @@ def test_named_files_and_functions_exist(page: str) -> None:
 def test_drill_table_shows_the_recorded_results() -> None:
     """To update it, run ``python -m bench.failover``."""
     page = document("docs/drill-results.md").text
-    result = ROOT / failover.RESULT
-    if result.exists():
-        assert "\n".join(failover.result_lines(FailoverReport.model_validate_json(result.read_text()))) in page
-    else:
-        assert "have not been measured" in page
+    assert failover.render_reports(failover.read_reports(ROOT)) in page

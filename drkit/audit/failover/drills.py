@@ -95,12 +95,12 @@ class FailoverDrills:
     _problems_before: set[str] | None = None
     """What was unhealthy before the last drill; None once the cluster has rested."""
 
-    def measure(self, runs: int, *, reuse: bool) -> list[Verdict]:
+    def measure(self, runs: int, *, reuse: bool, scenarios: Sequence[str] = SCENARIOS) -> list[Verdict]:
         """Return this many usable runs of each scenario that applies. With ``reuse``, recent runs count.
 
         There are fewer if a run loses writes, or for a reason that is added to ``unmeasured``.
         """
-        files = (find_scenario(name, self.cluster.config_file) for name in SCENARIOS)
+        files = (find_scenario(name, self.cluster.config_file) for name in scenarios)
 
         verdicts: list[Verdict] = []
         for file, scenario in load_scenarios(files):

@@ -284,8 +284,10 @@ def test_drills_before_and_after_are_drawn_and_accepted(owner: Owner, tmp_path: 
     for name in ("docs", "bench/results"):
         shutil.copytree(ROOT / name, tmp_path / name)
     failover.publish(report, tmp_path)
-    assert (tmp_path / "docs/drill-results.md").read_text().count("| 1 of 1 |") == 3
-    assert (tmp_path / "docs/drill-results.md").read_text().count("failover.svg") == 1
+    published = (tmp_path / "docs/drill-results.md").read_text()
+    _, own_table = published.split(f"### {report.cluster}\n")
+    assert own_table.count("| 1 of 1 |") == 3
+    assert published.count("failover.svg") == 1
 
 
 @pytest.mark.hours
