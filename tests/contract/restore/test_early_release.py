@@ -298,10 +298,12 @@ def test_volume_that_is_given_up_keeps_its_pods_at_the_gate(rebuild: Rebuild) ->
 def test_only_waiting_pods_that_come_back_are_replaced_when_the_gate_opens(rebuild: Rebuild) -> None:
     replicas = workload("shop/web-5d4f9", "ReplicaSet")
     job = workload("shop/migrate", "Job")
+    claim_owner = workload("shop/index", "StatefulSet", volumes=[{"name": "data", "ephemeral": {}}])
     pods = resource("pods", "Pod")
     rebuild.api.resources.append(pods)
     for pod in (pod_of(replicas, "waits"), pod_of(replicas, "runs", node="k3s-w1"), pod_of(job, "waits")):
         rebuild.api.add(pods, pod)
+    rebuild.api.add(pods, pod_of(claim_owner, "0"))
     rebuild.plan()
 
     with rebuild.attempt() as attempt:
@@ -309,4 +311,4 @@ def test_only_waiting_pods_that_come_back_are_replaced_when_the_gate_opens(rebui
         attempt.result()
 
     remaining = list_items(rebuild.client, "/api/v1/pods")
-    assert {pod["metadata"]["name"] for pod in remaining} == {"web-5d4f9-runs", "migrate-waits"}
+    assert {pod["metadata"]["name"] for pod in remaining} == {"web-5d4f9-runs", "migrate-waits", "index-0"}

@@ -254,6 +254,10 @@ def _is_worth_replacing(pod: Object, old: Gate, new: Gate) -> bool:
     if owner is None or is_expected(pod) or is_on_node(pod):
         return False
 
+    # The claim of an ephemeral volume is deleted with its pod, and may just have been restored.
+    if any("ephemeral" in volume for volume in fields.items(pod, "spec", "volumes")):
+        return False
+
     kind, namespace, _name = owner
     data_has_arrived = (old.stage, old.awaits) != (new.stage, new.awaits)
     replacement_passes = not new.closes(namespace) or name_prefix(pod) in new.passes.prefixes
