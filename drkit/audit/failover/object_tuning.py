@@ -16,6 +16,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from drkit.audit.failover.placement import (
+    HOSTNAME_LABEL,
+    anti_affinity_terms,
+    eligible_nodes,
+    needs_own_node,
+    needs_spare_node,
+    selects_node,
+)
 from drkit.audit.failover.profiles import FailoverProfile, SettingChange
 from drkit.audit.node_loss_timing import UNREACHABLE_TAINT, eviction_delay
 from drkit.audit.rules.failure_timing import short_tolerations
@@ -30,12 +38,15 @@ from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView, PostgresView
 from drkit.cluster.views.workloads import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView
 from drkit.common.values import Ref
+from drkit.config.patch_section import merge_fields
 from drkit.config.time_formats import try_parse_duration
 from drkit.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING, SERVICE
 
 _log = logging.getLogger(__name__)
 
-_HOSTNAME_LABEL = "kubernetes.io/hostname"
+_REVISION_LABEL = "pod-template-hash"
+_JOB_LABEL = "job-name"
+_TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone", "/usr/share/zoneinfo")
 _PROBE_PERIOD_SECONDS = 5
 _PROBE_FAILURES = 2
 _MIN_NODES = 2
@@ -90,12 +101,12 @@ def tune_objects(
             # Its tolerations and probes stay as they are, because k3s would reset them at every start.
             yield from _place_dns(snapshot, workload)
             yield from _keep_redundant(snapshot, workload, min_replicas=2)
-            yield from _serve_until_removed(snapshot, workload)
+            yield from _replace_smoothly(snapshot, workload)
         elif workload.is_ingress or workload in backends:
             yield from _keep_redundant(snapshot, workload, min_replicas=2 if workload.is_ingress else 1)
             yield from _evict_sooner(snapshot, workload, profile)
             yield from _probe_sooner(workload)
-            yield from _serve_until_removed(snapshot, workload)
+            yield from _replace_smoothly(snapshot, workload)
 
     replicated_databases = [database for database in snapshot.postgres if database.instances > 1]
     for database in replicated_databases:
@@ -113,7 +124,7 @@ def tune_objects(
             yield from _keep_operator_leading(snapshot, operator, profile)
 
 
-def find_objection(tuning: Tuning, autoscalers: Sequence[AutoscalerView]) -> str:
+def find_objection(tuning: Tuning, snapshot: AuditSnapshot, autoscalers: Sequence[AutoscalerView]) -> str:
     """Return why a change is left to the user, or an empty string."""
     target = tuning.target
 
@@ -122,14 +133,55 @@ def find_objection(tuning: Tuning, autoscalers: Sequence[AutoscalerView]) -> str
         return "an autoscaler sets its replicas"  # a declared count would scale it down under load
 
     replaces_pods = "template" in tuning.spec
-    if replaces_pods and isinstance(target, DeploymentView) and target.strategy == "Recreate":
+    if replaces_pods and isinstance(target, DeploymentView | PoolerView) and target.strategy == "Recreate":
         return "its strategy Recreate would stop all its pods"
 
     replaces_instances = tuning.governs_rollout or "affinity" in tuning.spec
     if replaces_instances and isinstance(target, PostgresView) and target.update_strategy == "supervised":
         return "its primary is only updated by hand"
 
+    if (sets_replicas or replaces_pods) and isinstance(target, DeploymentView | PoolerView):
+        return _find_local_state(target.raw_pod_spec) or _find_missing_node(snapshot, target, tuning.spec)
+
     return ""
+
+
+def _find_local_state(pod_spec: Object) -> str:
+    """Return why a new pod could not take the place of an old one, or an empty string."""
+    for volume in fields.items(pod_spec, "volumes"):
+        path = fields.text(volume, "hostPath", "path")
+        if path and not path.startswith(_TIME_ZONE_FILES):
+            return f"a new pod could start on another node, without the files in {path}"
+
+    # Several Traefik pods cannot answer each other's challenges, and Let's Encrypt limits repeated certificates.
+    for container in fields.items(pod_spec, "containers"):
+        flags = [flag.lower() for flag in fields.items(container, "args")]
+        if any(flag.startswith("--certificatesresolvers.") for flag in flags):
+            return "each new pod would request its own certificates"
+
+    return ""
+
+
+def _find_missing_node(snapshot: AuditSnapshot, owner: DeploymentView | PoolerView, changes: Object) -> str:
+    """Return why a pod would stay pending, now or in the next rollout, or an empty string."""
+    pod_spec = merge_fields(owner.raw_pod_spec, fields.mapping(changes, "template", "spec"))
+    if not needs_own_node(pod_spec, snapshot.pods_of(owner)):
+        return ""
+
+    pod_count = changes.get("replicas") or changes.get("instances") or _pod_count(owner)
+    node_count = len(eligible_nodes(pod_spec, snapshot.nodes))
+    if pod_count > node_count:
+        return "its pods cannot share a node, and no other node suits them"
+
+    waits_for_new_pod = owner.strategy == "RollingUpdate" and needs_spare_node(owner.rolling_update, pod_count)
+    if pod_count == node_count and waits_for_new_pod:
+        return "its rollout would wait for a free node (set maxUnavailable to 1)"
+
+    return ""
+
+
+def _pod_count(owner: WorkloadView | PoolerView) -> int:
+    return owner.instances if isinstance(owner, PoolerView) else owner.replicas
 
 
 def _in_pod_template(**pod_spec: Any) -> Object:
@@ -155,12 +207,17 @@ def _place_dns(snapshot: AuditSnapshot, dns: WorkloadView) -> Iterator[Tuning]:
         _log.info("not moving %s: it already has a placement rule for the control plane", dns.subject)
         return
 
+    agents = eligible_nodes(dns.raw_pod_spec, snapshot.agents)
+    if len(agents) < _MIN_NODES:
+        _log.info("not moving %s: fewer than two agents accept its pods", dns.subject)
+        return
+
     spec = _in_pod_template(affinity={"nodeAffinity": agent_only_affinity(dns.raw_pod_spec)})
     change = "run on agents only"
 
     # With required anti-affinity, more pods than agents could not be scheduled.
-    if dns.required_apart and dns.replicas > len(snapshot.agents):
-        spec["replicas"] = len(snapshot.agents)
+    if dns.required_apart and dns.replicas > len(agents):
+        spec["replicas"] = len(agents)
         change += ", one pod on each"
 
     yield Tuning(
@@ -207,6 +264,7 @@ def _keep_pooler_redundant(snapshot: AuditSnapshot, pooler: PoolerView) -> Itera
 
     labels = {POOLER_LABEL: pooler.name}
     yield from _spread_pods(snapshot, pooler, labels)
+    yield from _spread_each_revision(snapshot, pooler, labels)
     yield from _add_budget(snapshot, pooler, labels)
 
 
@@ -227,16 +285,15 @@ def _spread_pods(
     constraint = {
         "maxSkew": 1,
         "minDomains": _MIN_NODES,
-        "topologyKey": _HOSTNAME_LABEL,
+        "topologyKey": HOSTNAME_LABEL,
         "whenUnsatisfiable": "DoNotSchedule",
         "nodeTaintsPolicy": "Honor",
         "labelSelector": {"matchLabels": dict(labels)},
-        "matchLabelKeys": ["pod-template-hash"],
+        "matchLabelKeys": [_REVISION_LABEL],
     }
 
     # With ``minDomains``, evicted pods wait for their node. The user's own budget may never let a second one go.
-    pod_count = owner.instances if isinstance(owner, PoolerView) else owner.replicas
-    if pod_count > _MIN_NODES and _covering_budget(snapshot, owner, labels):
+    if _pod_count(owner) > _MIN_NODES and _covering_budget(snapshot, owner, labels):
         del constraint["minDomains"]
 
     existing = fields.items(pod_spec, "topologySpreadConstraints")
@@ -257,10 +314,39 @@ def _spread_pods(
 
 def _already_requires_spread(pod_spec: Object) -> bool:
     constraints = fields.items(pod_spec, "topologySpreadConstraints")
-    required = [term for term in constraints if fields.text(term, "whenUnsatisfiable") == "DoNotSchedule"]
-    required += fields.items(pod_spec, "affinity", "podAntiAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
+    return any(map(_spreads_over_nodes, constraints)) or bool(anti_affinity_terms(pod_spec))
 
-    return any(fields.text(term, "topologyKey") == _HOSTNAME_LABEL for term in required)
+
+def _spreads_over_nodes(constraint: Object) -> bool:
+    return constraint.get("topologyKey") == HOSTNAME_LABEL and constraint.get("whenUnsatisfiable") == "DoNotSchedule"
+
+
+def _spread_each_revision(
+    snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, labels: Mapping[str, str]
+) -> Iterator[Tuning]:
+    """Make an existing spread constraint, such as that of k3s's CoreDNS, ignore the pods that a rollout replaces.
+
+    Otherwise all new pods can end up on one node. And a tainted node counts as empty, so no other gets a surge pod.
+    """
+
+    def counts_old_pods(constraint: Object) -> bool:
+        selects_own_pods = constraint.get("labelSelector") == {"matchLabels": labels}
+        return _spreads_over_nodes(constraint) and selects_own_pods and "matchLabelKeys" not in constraint
+
+    existing = fields.items(owner.raw_pod_spec, "topologySpreadConstraints")
+    if not any(map(counts_old_pods, existing)) or not _can_spread(snapshot, owner.raw_pod_spec):
+        return
+
+    by_revision = {"matchLabelKeys": [_REVISION_LABEL]}
+    constraints = [entry | by_revision if counts_old_pods(entry) else entry for entry in existing]
+
+    yield Tuning(
+        target=owner,
+        spec=_in_pod_template(topologySpreadConstraints=constraints),
+        change="spread the pods of each rollout",
+        shortens=RESCHEDULING,
+        price="an old and a new pod can share a node during a rollout",
+    )
 
 
 def _can_spread(snapshot: AuditSnapshot, pod_spec: Object) -> bool:
@@ -268,13 +354,7 @@ def _can_spread(snapshot: AuditSnapshot, pod_spec: Object) -> bool:
     if version is not None and version < _MIN_DOMAINS_SINCE:
         return False
 
-    selector = fields.strings(pod_spec, "nodeSelector")
-    usable_nodes = [node for node in snapshot.nodes if node.accepts_workloads and _has_labels(node, selector)]
-    return len(usable_nodes) > 1
-
-
-def _has_labels(node: NodeView, labels: dict[str, str]) -> bool:
-    return labels.items() <= node.labels.items()
+    return len(eligible_nodes(pod_spec, snapshot.nodes)) >= _MIN_NODES
 
 
 def _covering_budget(
@@ -297,11 +377,16 @@ def _add_budget(
         _log.info("adding no disruption budget for %s: %s covers its pods", owner.subject, budget.name)
         return
 
+    # A Job has no replicas to take a percentage of. While a budget covers even a finished one, it allows no eviction.
+    selector: Object = {"matchLabels": dict(labels)}
+    if any(owner.owns(pod) and _JOB_LABEL in pod.labels for pod in snapshot.pods):
+        selector["matchExpressions"] = [{"key": _JOB_LABEL, "operator": "DoesNotExist"}]
+
     yield Tuning(
         target=BudgetView(namespace=owner.namespace, name=f"{owner.name}-failover"),
         # One of two nodes has up to half of the pods, and the spread constraint lets none of them move. A smaller
         # budget would block that node's drain for good. Kubernetes rounds the percentage up.
-        spec={"maxUnavailable": "50%", "selector": {"matchLabels": dict(labels)}},
+        spec={"maxUnavailable": "50%", "selector": selector},
         change="evict at most half of the pods at a time",
         shortens=_DRAIN,
         price="a drain waits for ready pods",
@@ -367,12 +452,13 @@ def _readiness_patch(workload: WorkloadView) -> Object | None:
     return None
 
 
-def _serve_until_removed(snapshot: AuditSnapshot, workload: WorkloadView) -> Iterator[Tuning]:
-    """Delay the stop of pods that a drain evicts while others take their requests."""
+def _replace_smoothly(snapshot: AuditSnapshot, workload: WorkloadView) -> Iterator[Tuning]:
+    """Prepare a workload with several pods for drains and rollouts."""
     has_other_pods = workload.is_dns or workload.is_ingress or workload.replicas > 1
 
     if _is_stateless(workload) and has_other_pods:
         yield from _delay_stop(snapshot, workload, [container.name for container in workload.containers])
+        yield from _spread_each_revision(snapshot, workload, workload.selector_labels)
 
 
 def _delay_stop(
@@ -501,7 +587,8 @@ def _keep_operator_leading(
     it also gets a second pod and a faster leader election.
     """
     selector = fields.strings(operator.raw_pod_spec, "nodeSelector")
-    fits_servers = _has_redundant_agents(snapshot) and all(_has_labels(node, selector) for node in snapshot.servers)
+    selects_servers = all(selects_node(operator.raw_pod_spec, node) for node in snapshot.servers)
+    fits_servers = _has_redundant_agents(snapshot) and selects_servers
 
     if fits_servers and CONTROL_PLANE_LABEL not in selector:
         yield _move_to_servers(operator, snapshot.servers)

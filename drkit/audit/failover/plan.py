@@ -37,6 +37,7 @@ from drkit.audit.failover.profiles import PROFILES, FailoverProfile, SettingChan
 from drkit.audit.failover.rollout import RolloutStep, nothing_to_revert
 from drkit.audit.k3s_servers import read_k3s_args
 from drkit.audit.node_loss_timing import grace_period
+from drkit.audit.rules import RULES
 from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster import addons
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
@@ -59,6 +60,8 @@ _log = logging.getLogger(__name__)
 
 _TIMING_WITH_DEFAULT_HEARTBEAT = PROFILES[0].nodes
 """Only the mildest profile needs no change of the kubelets."""
+_LIMITING_RULES = ("postgres-writes-block", "disruption-budget-impossible")
+"""The audit rules whose findings stop a failover or a drain, whatever the timeouts are."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +120,7 @@ def plan_failover(cluster: DrillCluster, profile: FailoverProfile) -> FailoverPl
         steps=steps,
         lines=lines,
         diffs=[edit.diff for edit in edits if edit.owner],
-        notes=[*objections, *_find_limits(snapshot, section, backend_by_url)],
+        notes=[*objections, *_find_limits(snapshot, section, backend_by_url), *find_obstacles(snapshot)],
         original_objects=[edit.original for edit in edits_to_apply],
         original_checks=[change.old for change in check_changes],
     )
@@ -161,7 +164,7 @@ def _plan_objects(
     tunings = []
     notes = []
     for tuning in tune_objects(snapshot, profile, backends, leased):
-        if objection := find_objection(tuning, autoscalers):
+        if objection := find_objection(tuning, snapshot, autoscalers):
             notes.append(f"{tuning.target.subject}: left out, because {objection}: {tuning.change}")
         else:
             tunings.append(tuning)
@@ -322,3 +325,25 @@ def _find_limits(
             yield f"{database.subject} has one instance, and cannot fail over"
         elif database.has_asynchronous_replicas:
             yield f"{database.subject} replicates asynchronously: every failover can lose commits (drkit audit)"
+
+
+def find_obstacles(snapshot: AuditSnapshot) -> Iterator[str]:
+    """Yield notes on what keeps a failover or a drain from finishing, and only the user can change."""
+    rules = [rule for rule in RULES if rule.id in _LIMITING_RULES]
+    for rule in rules:
+        for finding in rule.find_violations(snapshot):
+            yield f"{finding.subject}: {finding.message}; {finding.hint}"
+
+    for database in snapshot.postgres:
+        standbys = database.instances - 1 + database.external_standbys
+        if database.requires_standbys and standbys == database.awaited_standbys:
+            yield f"{database.subject} accepts no writes while an instance restarts, for a reboot or for these changes"
+
+        # CloudNativePG switches over only when all replicas are ready on other nodes (``setPrimaryOnSchedulableNode``).
+        nodes = snapshot.nodes_of(database)
+        if len(set(nodes)) < len(nodes):
+            yield f"{database.subject} has several instances on one node: with local volumes, its drain can hang"
+
+    for workload in snapshot.active_workloads:
+        if workload.is_ingress and workload.claims and workload.replicas == 1:
+            yield f"{workload.subject} keeps one replica, because it has a volume: its sites go down with its node"

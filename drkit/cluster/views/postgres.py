@@ -123,6 +123,8 @@ class PoolerView(ObjectView):
     role: str = at("spec.type", default="rw")
     """The instances that it connects to, as in ``PostgresView.service``."""
     instances: int = at("spec.instances", default=1)
+    strategy: str = at("spec.deploymentStrategy.type", default="RollingUpdate")
+    rolling_update: Object = at("spec.deploymentStrategy.rollingUpdate", default={})
     parameters: Strings = at("spec.pgbouncer.parameters", default={})
     raw_pod_spec: Object = at("spec.template.spec", default={})
     """The pod template's spec as a raw document, for a patch that has to repeat an entire list."""

@@ -209,6 +209,7 @@ class DeploymentView(WorkloadView):
     resource = api_resource("apps/v1", "deployments", "Deployment")
 
     strategy: str = at("spec.strategy.type", default="RollingUpdate")
+    rolling_update: Object = at("spec.strategy.rollingUpdate", default={})
     paused: bool = at("spec.paused", default=False)
     updated_replicas: int = at("status.updatedReplicas", default=0)
 
