@@ -119,7 +119,7 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     _log.info("%d of %d sources are in the requested scope", len(sources), len(available))
 
     _require_source_vaults(site.config, sources)
-    inventory = _describe_cluster(discovery, request.scope)
+    inventory = _describe_cluster(discovery, available, request.scope)
 
     with _read_only(available, reporter) if request.final else nullcontext():
         try:
@@ -173,14 +173,16 @@ def _require_source_vaults(config: Config, selected: Iterable[Source]) -> None:
                 )
 
 
-def _describe_cluster(discovery: DiscoveryCall, scope: str) -> InventoryReport:
+def _describe_cluster(discovery: DiscoveryCall, available: Iterable[Source], scope: str) -> InventoryReport:
     """Return the inventory for the descriptor, and record it for the next backup."""
 
     def describe() -> InventoryReport:
         record_inventory(discovery)
 
         # An account that is limited to the databases cannot list the rest. The backup of the cluster reports it.
-        return InventoryReport() if scope == DATABASES else report_inventory(discovery)
+        if scope == DATABASES:
+            return InventoryReport()
+        return report_inventory(discovery, [source.name for source in available])
 
     try:
         return run_isolated(Watchdog(discovery.config.stall_timeout), describe)

@@ -222,8 +222,11 @@ def allow_writes(sources: Sequence[Source]) -> list[str]:
     return Databases().reopen(sources)
 
 
-def report_inventory(call: DiscoveryCall) -> InventoryReport:
+def report_inventory(call: DiscoveryCall, sources: Collection[str] = ()) -> InventoryReport:
     """Return the cluster's applications and the volumes without a backup; nothing without a cluster.
+
+    Args:
+        sources: the names of the discovered sources. Without them, a client counts as using its entire server.
 
     Raises:
         SourceFailed: the cluster's objects cannot be listed.
@@ -233,7 +236,7 @@ def report_inventory(call: DiscoveryCall) -> InventoryReport:
 
     from drkit.sources.inventory import applications  # noqa: PLC0415 - slow to import
 
-    return applications.report_inventory(call)
+    return applications.report_inventory(call, sources)
 
 
 def record_inventory(call: DiscoveryCall) -> None:

@@ -23,9 +23,9 @@ def application_rows(applications: Iterable[Application]) -> list[tuple[str, str
         if application.public_names:
             label += f" ({join_truncated(application.public_names, _MAX_PUBLIC_NAMES)})"
 
-        if not application.data:
+        if not application.all_data:
             rows.append((label, "none", ""))
-        for item in application.data:
+        for item in application.all_data:
             rows.append((label, f"{item.type} {item.name}", _describe_protection(item)))
             label = ""
 

@@ -75,12 +75,26 @@ class PossibleLoss(Value):
     """Whether a place that has its backups cannot be read."""
 
 
+class UsedSource(Value):
+    """A source with a database that an application uses in another namespace, or outside the cluster.
+
+    Attributes:
+        is_guess: see ``UsedDatabase``.
+        shared_with: the other applications that use it, or may.
+    """
+
+    source: str
+    is_guess: bool
+    shared_with: tuple[str, ...]
+
+
 class ApplicationStatus(Value):
     """One row of the overview; see ``overview.py``.
 
     Attributes:
         undo: its name for ``drkit undo``; empty for the cluster.
-        parts: selects its ``sources``; see ``is_among``.
+        parts: selects its own ``sources``; see ``is_among``.
+        uses: its other ``sources``, which ``undo`` does not restore.
         left_out: its data that no backup has.
         rehearsal: how it did in the last rehearsal, if that had it.
         data_restored_at: since when all its data has been restored in a test.
@@ -92,6 +106,7 @@ class ApplicationStatus(Value):
     public_names: tuple[str, ...] = ()
     parts: tuple[str, ...] = ()
     sources: tuple[str, ...] = ()
+    uses: tuple[UsedSource, ...] = ()
     left_out: tuple[DataItem, ...] = ()
     losses: tuple[PossibleLoss, ...] = ()
     has_problem: bool = False

@@ -2,18 +2,20 @@
 
 An application is a namespace from the last backup's inventory. A database outside the cluster is one too. All other
 sources, such as the datastore and the nodes' files, are the cluster's own, and make one row.
+
+Each source belongs to one row. A database also counts in the row of each application that uses it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 from drkit.backup.source_history import DayMark
 from drkit.common.text_format import format_age, join_truncated
 from drkit.config.sections import source_matches
 from drkit.rehearsal.record import SYSTEM, Outcome
-from drkit.service.status.model import ApplicationStatus, AssessedSource, ClusterStatus, PossibleLoss
+from drkit.service.status.model import ApplicationStatus, AssessedSource, ClusterStatus, PossibleLoss, UsedSource
 from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.kinds import content_of
 from drkit.vault.points.applications import Application, Protection, is_among
@@ -33,7 +35,8 @@ def summarize_applications(status: ClusterStatus) -> tuple[ApplicationStatus, ..
     """Return a row for each application, those with a problem first, and last one for the cluster."""
     existing = [source for source in status.sources if not source.removed]
 
-    rows = [_namespace_row(application) for application in status.applications]
+    used = {application.name: _used_sources(application, existing) for application in status.applications}
+    rows = [_namespace_row(application, used) for application in status.applications]
     for source in _unclaimed(existing, rows):
         if content_of(source.source):
             rows.append(ApplicationStatus(name=source.source, undo=source.source, parts=parts_of_dump(source.source)))
@@ -52,18 +55,32 @@ def _unclaimed(sources: Iterable[AssessedSource], rows: Iterable[ApplicationStat
     return [source for source in sources if not is_among(source.source, claimed)]
 
 
-def _namespace_row(application: Application) -> ApplicationStatus:
+def _used_sources(application: Application, existing: Sequence[AssessedSource]) -> set[str]:
+    parts = [part for item in application.uses if item.source for part in parts_of_dump(item.source)]
+    return {source.source for source in existing if is_among(source.source, parts) and content_of(source.source)}
+
+
+def _namespace_row(application: Application, used: Mapping[str, set[str]]) -> ApplicationStatus:
+    certain = {item.source for item in application.uses if not item.is_guess}
+
+    uses = []
+    for source in sorted(used[application.name]):
+        others = tuple(name for name, sources in used.items() if source in sources and name != application.name)
+        uses.append(UsedSource(source=source, is_guess=source not in certain, shared_with=others))
+
     return ApplicationStatus(
         name=application.name,
         undo=f"namespace/{application.name}",
         public_names=application.public_names,
         parts=tuple(part for item in application.data if item.source for part in parts_of_dump(item.source)),
-        left_out=tuple(item for item in application.data if item.protection in _LEFT_OUT),
+        uses=tuple(uses),
+        left_out=tuple(item for item in application.all_data if item.protection in _LEFT_OUT),
     )
 
 
 def _assess(status: ClusterStatus, row: ApplicationStatus, existing: Iterable[AssessedSource]) -> ApplicationStatus:
-    sources = [source for source in existing if is_among(source.source, row.parts)]
+    parts = (*row.parts, *(used.source for used in row.uses))
+    sources = [source for source in existing if is_among(source.source, parts)]
     names = tuple(source.source for source in sources)
 
     # A database server's roles belong to it, but a user does not count them as its data.
@@ -72,7 +89,7 @@ def _assess(status: ClusterStatus, row: ApplicationStatus, existing: Iterable[As
     if _has_data_without_backup(status, row.name, names):
         losses.append(PossibleLoss(content="new data", seconds=None))
 
-    rehearsal = _rehearsal_outcome(status, row.name)
+    rehearsal = _rehearsal_outcome(status, row)
     has_doubtful_source = any(source.unknown or _has_failure(status, source.source) for source in sources)
     has_uncovered_volume = any(volume.namespace == row.name for volume in status.volumes)
     misses_a_backup = has_uncovered_volume or any(loss.seconds is None for loss in losses)
@@ -115,7 +132,7 @@ def _unprotected_seconds(status: ClusterStatus, source: AssessedSource) -> int |
 
 def _has_data_without_backup(status: ClusterStatus, name: str, sources: Sequence[str]) -> bool:
     """Return whether the inventory has found data whose first backup has yet to run."""
-    items = [item for application in status.applications if application.name == name for item in application.data]
+    items = [item for application in status.applications if application.name == name for item in application.all_data]
 
     for item in items:
         if item.protection in {Protection.FILES, Protection.DUMP} and item.source:
@@ -131,18 +148,22 @@ def _has_failure(status: ClusterStatus, source: str) -> bool:
     return any(f"/{source}/" in f"{finding.subject}/" for finding in status.findings if finding.is_failure)
 
 
-def _rehearsal_outcome(status: ClusterStatus, name: str) -> Outcome | None:
+def _rehearsal_outcome(status: ClusterStatus, row: ApplicationStatus) -> Outcome | None:
     record = status.rehearsal
     if record is None:
         return None
 
     if record.error:
-        return Outcome.FAILED if name == CLUSTER_ROW else None
+        return Outcome.FAILED if row.name == CLUSTER_ROW else None
 
     outcomes = {application.name: application.outcome for application in record.applications}
-    if name == CLUSTER_ROW:
+    if row.name == CLUSTER_ROW:
         return outcomes.get(SYSTEM, Outcome.PASSED)
-    return outcomes.get(name)
+
+    # Its pods may be ready although its database did not come back.
+    outcome = outcomes.get(row.name)
+    misses_a_database = any(used.source not in record.verified for used in row.uses)
+    return Outcome.NOT_JUDGED if outcome is Outcome.PASSED and misses_a_database else outcome
 
 
 def _all_restored_at(sources: Iterable[AssessedSource]) -> datetime | None:
@@ -171,8 +192,8 @@ def describe_loss(application: ApplicationStatus) -> list[str]:
         names = [f"{_PLAIN_TYPES.get(item.type, item.type)} {item.name}" for item in application.left_out]
         phrases.append(f"not backed up: {join_truncated(names, _MAX_NAMED)}")
 
-    # Its database may be in another namespace, so this must not read as "nothing".
-    return phrases or ["no data of its own"]
+    # The address of its database may be in its image, so this must not read as "nothing".
+    return phrases or ["no data found"]
 
 
 def _describe_one_loss(loss: PossibleLoss) -> str:

@@ -3,45 +3,60 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from drkit.cluster.kube import fields
+from drkit.cluster.sql.connection import Dsn
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
 from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport
 from drkit.sources.inventory.exceptions import BACKUP_ANNOTATION
-from drkit.sources.inventory.external_data import find_external_data
+from drkit.sources.inventory.external_data import PodSettings, find_external_data
 from drkit.sources.inventory.run import Inventory, current_inventory
+from drkit.sources.inventory.used_databases import find_used_databases
 from drkit.sources.objects.gate.cluster_pods import without_kind
-from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.postgres.dsn_databases import read_dsn, remote_hosts
 from drkit.sources.volumes.claims import find_released_volumes
 from drkit.traffic.routes import hosts_by_namespace, read_routes
-from drkit.vault.points.applications import Application, DataItem, Protection
+from drkit.vault.points.applications import Application, DataItem, Protection, UsedDatabase
 from drkit.vault.points.descriptor import UncoveredVolume
 
 _MAX_LISTED = 50
-"""Of one namespace's public names, and of its data outside the cluster. Its owner must not fill the descriptor."""
+"""Of one namespace's public names, and of its data elsewhere. Its owner must not fill the descriptor."""
 
 
-def report_inventory(call: DiscoveryCall) -> InventoryReport:
+def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> InventoryReport:
     """Return the applications, and what is not protected. Raise ``SourceFailed`` if the inventory cannot be taken."""
     inventory = current_inventory(call)
     warnings = list(_find_mistakes(call.config, inventory))
 
+    servers = list(_database_servers(call.config, inventory))
+    connection_strings = _connection_strings(call.config)
+    covered_hosts = {host for dsn in connection_strings.values() for host in remote_hosts(dsn)}
+
     names: Mapping[str, Sequence[str]] = {}
     external: Mapping[str, Sequence[DataItem]] = {}
+    used: dict[str, list[UsedDatabase]] = {}
     try:
         api = call.require_api("finding applications")
         names = hosts_by_namespace(read_routes(api))
-        external = find_external_data(api, inventory.storage, _external_database_hosts(call.config))
+
+        settings = PodSettings(api, inventory.storage.namespaces)
+        external = find_external_data(settings, inventory.storage, covered_hosts)
+        used = find_used_databases(settings, inventory, servers, connection_strings, sources)
     except SourceFailed as error:
-        warnings.append(f"cannot list the public names, and the data outside the cluster: {error.message}")
+        warnings.append(f"cannot list the public names, and the data outside each namespace: {error.message}")
+
+    if chart := call.config.kubernetes:  # its pods have the connection strings only to back the databases up
+        used.pop(chart.namespace, None)
 
     items = defaultdict(list)
-    for namespace, item in _items_in_cluster(call.config, inventory):
+    for volume in inventory.volumes:
+        items[volume.ref.namespace].append(volume.item)
+    for namespace, item in servers:
         items[namespace].append(item)
 
     applications = tuple(
@@ -49,8 +64,9 @@ def report_inventory(call: DiscoveryCall) -> InventoryReport:
             name=namespace,
             public_names=tuple(names.get(namespace, ())[:_MAX_LISTED]),
             data=(*items[namespace], *external.get(namespace, ())[:_MAX_LISTED]),
+            uses=tuple(used.get(namespace, ())[:_MAX_LISTED]),
         )
-        for namespace in sorted({*items, *names, *external})
+        for namespace in sorted({*items, *names, *external, *used})
     )
 
     has_postgres = any(item.source.startswith("database/") for data in items.values() for item in data)
@@ -64,11 +80,8 @@ def report_inventory(call: DiscoveryCall) -> InventoryReport:
     )
 
 
-def _items_in_cluster(config: Config, inventory: Inventory) -> Iterator[tuple[str, DataItem]]:
-    """Yield each volume and database with its namespace."""
-    for volume in inventory.volumes:
-        yield volume.ref.namespace, volume.item
-
+def _database_servers(config: Config, inventory: Inventory) -> Iterator[tuple[str, DataItem]]:
+    """Yield each database server with its namespace."""
     backed_up = [volume.ref for volume in inventory.volumes if volume.is_backed_up]
     for found in inventory.servers:
         yield found.server.workload.namespace, found.describe(backed_up)
@@ -144,11 +157,11 @@ def _find_uncovered(config: Config, inventory: Inventory) -> Iterator[UncoveredV
             yield released
 
 
-def _external_database_hosts(config: Config) -> set[str]:
-    hosts = set()
+def _connection_strings(config: Config) -> dict[str, Dsn]:
+    by_source = {}
     for entry in config.databases:
         if isinstance(entry, DsnDatabase):
             with suppress(ConfigurationError):  # the database's own backup reports that
-                hosts.update(read_dsn(entry, "databases").parameters.get("host", "").split(","))
+                by_source[f"database/{entry.name}"] = read_dsn(entry, "databases")
 
-    return hosts
+    return by_source

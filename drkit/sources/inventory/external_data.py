@@ -47,14 +47,13 @@ _NETWORK_VOLUMES = {"nfs": "server", "iscsi": "targetPortal", "cephfs": "path", 
 
 
 def find_external_data(
-    api: KubeApi, storage: ClusterStorage, covered_hosts: Collection[str]
+    settings: PodSettings, storage: ClusterStorage, covered_hosts: Collection[str]
 ) -> dict[str, list[DataItem]]:
     """Return the data of each namespace, or raise ``SourceFailed``.
 
     Args:
         covered_hosts: the database servers outside the cluster that ``databases`` in ``drkit.yaml`` backs up.
     """
-    settings = _PodSettings(api, storage.namespaces)
     found: dict[str, set[tuple[str, str]]] = defaultdict(set)
 
     for mount in storage.mounts:
@@ -103,11 +102,11 @@ def _buckets(variables: Mapping[str, str]) -> Iterator[str]:
             yield value
 
 
-class _PodSettings:
+class PodSettings:
     """Resolves the variables and host names of pods. Each kind of object is listed only if one is needed."""
 
     def __init__(self, api: KubeApi, namespaces: Collection[str]) -> None:
-        self._cluster = ClusterPods(api)
+        self.cluster = ClusterPods(api)
         self._namespaces = namespaces
 
     def variables(self, namespace: str, container: Object) -> dict[str, str]:
@@ -162,15 +161,15 @@ class _PodSettings:
 
     @cached_property
     def _config_maps(self) -> dict[Ref, Object]:
-        return _by_ref(self._cluster.objects(ConfigMapView.resource))
+        return _by_ref(self.cluster.objects(ConfigMapView.resource))
 
     @cached_property
     def _secrets(self) -> dict[Ref, Object]:
-        return _by_ref(self._cluster.objects(SecretView.resource))
+        return _by_ref(self.cluster.objects(SecretView.resource))
 
     @cached_property
     def _services(self) -> dict[Ref, Object]:
-        return _by_ref(self._cluster.objects(ServiceView.resource))
+        return _by_ref(self.cluster.objects(ServiceView.resource))
 
 
 def _by_ref(objects: list[Object]) -> dict[Ref, Object]:

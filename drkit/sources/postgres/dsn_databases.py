@@ -32,6 +32,8 @@ from drkit.sources.postgres.role_script import RoleDump
 
 _log = logging.getLogger(__name__)
 
+_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
+
 
 def dsn_sources(config: Config) -> list[Source]:
     """Return the databases that have a connection string, and the roles of their servers.
@@ -89,6 +91,12 @@ def read_dsn(database: DsnDatabase, section: str) -> Dsn:
     """
     setting = f"{section}.{database.name}.dsn"
     return parse_dsn(secrets.fetch(database.dsn, setting), setting)
+
+
+def remote_hosts(dsn: Dsn) -> tuple[str, ...]:
+    """Return the hosts of a connection string, without loopback addresses and the directories of Unix sockets."""
+    hosts = set(dsn.parameters.get("host", "").split(","))
+    return tuple(sorted(host for host in hosts - _LOOPBACK_HOSTS if host and not host.startswith("/")))
 
 
 def _globals_sources(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:

@@ -45,12 +45,24 @@ class DataItem(Value):
     hint: str = ""
 
 
+class UsedDatabase(DataItem):
+    """A database in another namespace, or outside the cluster. An undo of its client's namespace leaves it as it is."""
+
+    is_guess: bool = False
+    """The client's settings lead to the server, but do not say which of its databases the client uses."""
+
+
 class Application(Value):
     """A namespace that has public names or data."""
 
     name: str
     public_names: tuple[str, ...] = ()
     data: tuple[DataItem, ...] = ()
+    uses: tuple[UsedDatabase, ...] = ()
+
+    @property
+    def all_data(self) -> tuple[DataItem, ...]:
+        return (*self.data, *self.uses)
 
 
 def is_among(source: str, names: Iterable[str]) -> bool:

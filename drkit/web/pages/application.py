@@ -26,7 +26,7 @@ class ApplicationPoint(Value):
     """A recovery point that has some of an application's sources.
 
     Attributes:
-        only: what an undo has to select, if the point has only databases and no Kubernetes objects.
+        only: what an undo of its own data has to select, if the point has only databases and no Kubernetes objects.
         total_size: the bytes of all its sources at that time, also of those that other points have.
     """
 
@@ -48,28 +48,31 @@ class ApplicationHistory(Value):
 
 
 class ShowApplication(ConsoleRequest[ApplicationHistory]):
-    """The history of the application with this ``name``, whose sources are among ``parts``."""
+    """The history of the application with this ``name``, whose sources are among ``parts`` or ``used``."""
 
     activity: ClassVar = "Reading the vaults"
 
     name: Name
     parts: tuple[Name, ...]
+    used: tuple[Name, ...] = ()
 
     def answer(self, call: ConsoleCall) -> ApplicationHistory:
         site = call.site()
 
-        oldest_first = list(_list_points(reversed(site.read_catalog().points), self.parts))
+        oldest_first = list(list_points(reversed(site.read_catalog().points), self.parts, self.used))
         restores = list_restores(site.config.cluster.name, journal_paths()[:_MAX_JOURNALS])
         return ApplicationHistory(
             points=tuple(reversed(oldest_first)), restores=tuple(filter(self._concerns, restores))
         )
 
     def _concerns(self, restore: ListedRestore) -> bool:
-        own = (*self.parts, f"manifests/{self.name}", f"manifests/{self.name}/")
+        own = (*self.parts, *self.used, f"manifests/{self.name}", f"manifests/{self.name}/")
         return any(is_among(name, own) for name in restore.selection)
 
 
-def _list_points(oldest_first: Iterable[Point], parts: Sequence[str]) -> Iterator[ApplicationPoint]:
+def list_points(oldest_first: Iterable[Point], own: Sequence[str], used: Sequence[str]) -> Iterator[ApplicationPoint]:
+    """Yield the points that have any of an application's own sources, or of those that it uses elsewhere."""
+    parts = (*own, *used)
     sizes: dict[str, int] = {}
 
     for point in oldest_first:
@@ -86,7 +89,7 @@ def _list_points(oldest_first: Iterable[Point], parts: Sequence[str]) -> Iterato
             failed=tuple(sorted(failed)),
             is_verified=bool(stored) and stored.keys() <= point.verification_times(RESTORED).keys(),
             note="saved before an undo" if point.summary.before_undo else point.summary.note,
-            only=_select_databases(point, stored),
+            only=_select_databases(point, stored.keys() - used),
             total_size=sum(sizes.values()),
         )
 

@@ -64,7 +64,11 @@ def _application() -> str:
     status = _view().ask(ShowStatus())
 
     application = next((row for row in status.overview if row.name == name), None) if status else None
-    history = _view().ask(ShowApplication(name=name, parts=application.parts)) if application else None
+
+    history = None
+    if application:
+        used = tuple(used.source for used in application.uses)
+        history = _view().ask(ShowApplication(name=name, parts=application.parts, used=used))
 
     return _view().render(
         "Overview",

@@ -46,7 +46,7 @@ def find_data_users(
     for data in awaited:
         direct_users = {object_identity(pod) for pod in applications if _uses_directly(pod, data.location)}
         connected = _find_connected(cluster, applications, data.location)
-        for identity in direct_users | connected | _find_clients(cluster, applications, data.location):
+        for identity in direct_users | connected | find_clients(cluster, applications, data.location):
             users[identity].append(data)
 
     return dict(users)
@@ -79,7 +79,7 @@ def _find_connected(cluster: ClusterPods, pods: Sequence[Object], location: Data
     return {object_identity(pod) for pod in connected if service_account(pod) not in proxies}
 
 
-def _find_clients(cluster: ClusterPods, pods: Sequence[Object], location: DataLocation) -> set[ObjectIdentity]:
+def find_clients(cluster: ClusterPods, pods: Sequence[Object], location: DataLocation) -> set[ObjectIdentity]:
     """Return the pods whose settings lead to the database."""
     if not (location.cluster or location.hosts):
         return set()

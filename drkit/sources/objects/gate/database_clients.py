@@ -180,14 +180,27 @@ def find_workloads_that_name(
 
     This distinguishes the clients of databases that share one PostgreSQL server.
     """
-    alternatives = "|".join(map(re.escape, databases))
-    if not alternatives:
+    pattern = _name_pattern(databases)
+    if pattern is None:
         return set()
 
-    # In postgres://shop:password@shop-rw/shop, this matches only the last "shop".
-    pattern = re.compile(rf"(?<![\w.-])(?:{alternatives})(?![\w.@:-])")
     texts = _texts_by_source(config_maps, secrets)
     return {object_identity(workload) for workload in workloads if _mentions(workload, pattern, texts)}
+
+
+def find_named_databases(databases: Iterable[str], settings: str) -> set[str]:
+    """Return those of the databases that a text of ``read_settings`` names, other than in a host name."""
+    pattern = _name_pattern(databases)
+    return set(pattern.findall(settings)) if pattern else set()
+
+
+def _name_pattern(databases: Iterable[str]) -> re.Pattern[str] | None:
+    alternatives = "|".join(map(re.escape, databases))
+    if not alternatives:
+        return None
+
+    # In postgres://shop:password@shop-rw/shop, this matches only the last "shop".
+    return re.compile(rf"(?<![\w.-])(?:{alternatives})(?![\w.@:-])")
 
 
 def read_settings(
@@ -242,7 +255,8 @@ def _mentions(workload: Object, pattern: re.Pattern[str], texts: Mapping[_Config
 
 def _settings(workload: Object, texts: Mapping[_ConfigSource, str]) -> list[str]:
     """Return a workload's own settings, and those in each ConfigMap and Secret that it reads."""
-    return [*_inline_values(workload), *(texts.get(source, "") for source in _config_sources(workload))]
+    distinct_sources = dict.fromkeys(_config_sources(workload))
+    return [*_inline_values(workload), *(texts.get(source, "") for source in distinct_sources)]
 
 
 def _setting_text(key: str, value: object) -> str:

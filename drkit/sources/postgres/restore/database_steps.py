@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -46,7 +46,7 @@ from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails, PodServer
-from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.postgres.dsn_databases import read_dsn, remote_hosts
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import live_clients, load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
@@ -78,8 +78,6 @@ from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
 
 _log = logging.getLogger(__name__)
-
-_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 class CreatedCluster(AppliedObjects):
@@ -273,8 +271,8 @@ class LoadDatabase(DatabaseStep):
         if external is None:
             return DataLocation()
 
-        hosts = _remote_hosts([external])
-        on_same_server = {other.database for other in databases.values() if _remote_hosts([other]) == hosts}
+        hosts = remote_hosts(external.dsn)
+        on_same_server = {other.database for other in databases.values() if remote_hosts(other.dsn) == hosts}
         others = tuple(sorted(on_same_server - {external.database}))
         return DataLocation(hosts=hosts, database=external.database, other_databases=others)
 
@@ -683,12 +681,6 @@ def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str,
     return {
         load.database: DumpDetails.of(context.sources[load.source]) for load in planned_loads(context.plan, cluster)
     }
-
-
-def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:
-    """Return the hosts of the databases, without loopback addresses and the directories of Unix sockets."""
-    hosts = {database.dsn.parameters.get("host", "") for database in databases}
-    return tuple(sorted(host for host in hosts - _LOOPBACK_HOSTS if host and not host.startswith("/")))
 
 
 def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:

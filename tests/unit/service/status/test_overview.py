@@ -2,32 +2,45 @@
 
 from __future__ import annotations
 
+import html
+import re
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qs
 
 import pytest
 
 from drkit.common.errors import NoRepository
 from drkit.common.findings import Finding
 from drkit.interfaces.continuous_archive import ContinuousStatus
+from drkit.rehearsal.record import Aspect, Check, group_checks
+from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import SchedulerFacts, VaultFacts
 from drkit.service.status.model import ClusterStatus
-from drkit.service.status.overview import describe_loss
-from drkit.vault.points.applications import Application, DataItem, Protection
+from drkit.service.status.overview import describe_last_test, describe_loss, summarize_applications
+from drkit.sources.kinds import find_kind
+from drkit.vault.points.applications import Application, DataItem, Protection, UsedDatabase
+from drkit.web.mailbox import Mailbox
+from drkit.web.pages.application import ApplicationHistory, list_points
+from drkit.web.pages.banners import ListRunningRestores, ProbeCluster, ProbedCluster, RunningRestores
+from drkit.web.server.page_view import PageView
 from tests.support.builders import NOON, point, source
 from tests.support.monitor.facts import make_facts
+from tests.support.rehearsal_records import rehearsed
 
 PAGES = DataItem(type="claim", name="pages", protection=Protection.FILES, source="volumes/wiki/pages")
 DATABASE = DataItem(type="PostgreSQL", name="db", protection=Protection.DUMP, source="database/wiki/db")
 CACHE = DataItem(type="claim", name="cache", protection=Protection.SKIPPED)
+SHARED = UsedDatabase(type="PostgreSQL", name="wiki/db/app", protection=Protection.DUMP, source="database/wiki/db/app")
 SOURCES = ("volumes/wiki/pages", "database/wiki/db/app", "globals/wiki/db", "database/billing", "datastore", "topology")
 GONE_REPOSITORY = {"volumes/wiki/pages": {"cluster": NoRepository("it is missing")}}
 
 
-def status_with(*data: DataItem, **overrides: Any) -> ClusterStatus:
+def status_with(*data: DataItem, blog_uses: tuple[UsedDatabase, ...] = (), **overrides: Any) -> ClusterStatus:
     facts = make_facts(point(NOON, [source(name) for name in SOURCES]), **overrides)
-    applications = (Application(name="blog"), Application(name="wiki", data=(PAGES, DATABASE, *data)))
+    applications = (Application(name="blog", uses=blog_uses), Application(name="wiki", data=(PAGES, DATABASE, *data)))
     return assess_status(replace(facts, status=facts.status.replace(applications=applications)))
 
 
@@ -42,7 +55,7 @@ def test_each_source_is_in_exactly_one_row() -> None:
     assert losses(status) == {
         "wiki": ["the last 1 h of rows", "the last 1 h of files", "not backed up: volume cache"],
         "database/billing": ["the last 1 h of rows"],
-        "blog": ["no data of its own"],
+        "blog": ["no data found"],
         "the cluster itself": ["the last 1 h of changes"],
     }
 
@@ -51,6 +64,60 @@ def test_each_source_is_in_exactly_one_row() -> None:
 def test_only_an_intact_wal_archive_shortens_the_loss(problem: str, period: str) -> None:
     stream = ContinuousStatus(source="database/wiki/db", lag_seconds=40, problem=problem)
     assert f"the last {period} of rows" in losses(status_with(continuous=(stream,)))["wiki"]
+
+
+@pytest.mark.parametrize(
+    ("used", "loss"),
+    [
+        (SHARED, "the last 1 h of rows"),
+        (SHARED.replace(source="database/wiki/db", is_guess=True), "the last 1 h of rows"),
+        (SHARED.replace(source="database/billing"), "the last 1 h of rows"),
+        (SHARED.replace(source="database/wiki/db/new"), "new data: a backup is MISSING"),
+        (SHARED.replace(source="", protection=Protection.SKIPPED), "not backed up: PostgreSQL wiki/db/app"),
+    ],
+)
+def test_database_elsewhere_also_counts_for_its_client(used: UsedDatabase, loss: str) -> None:
+    assert losses(status_with(blog_uses=(used,))) == losses(status_with()) | {"blog": [loss]}
+
+
+@pytest.mark.parametrize(("verified", "answer"), [((SHARED.source,), "1 h ago"), ((), "not judged")])
+def test_client_has_come_back_only_with_its_database(verified: tuple[str, ...], answer: str) -> None:
+    ready = Check(application="blog", aspect=Aspect.WORKLOADS, subject="Deployment/web")
+    record = rehearsed(NOON, applications=group_checks([ready]), verified=verified)
+    status = status_with(blog_uses=(SHARED,)).replace(rehearsal=record)
+
+    (blog,) = (row for row in summarize_applications(status) if row.name == "blog")
+    assert describe_last_test(status, blog) == answer
+
+
+@pytest.mark.parametrize(
+    ("used", "undone"),
+    [(SHARED, [SHARED.source, "namespace/blog", SHARED.source]), (SHARED.replace(is_guess=True), ["namespace/blog"])],
+)
+def test_page_offers_to_undo_a_known_database_by_name(tmp_path: Path, used: UsedDatabase, undone: list[str]) -> None:
+    status = status_with(blog_uses=(used,))
+    (blog,) = (row for row in status.overview if row.name == "blog")
+    points = list_points([point(NOON, [source(name) for name in SOURCES])], blog.parts, [used.source])
+
+    mailbox = Mailbox(ConsoleDirectory(tmp_path))
+    mailbox.create()
+    mailbox.deliver(ProbeCluster(), ProbedCluster(health=None))
+    mailbox.deliver(ListRunningRestores(), RunningRestores(restores=()))
+
+    page = PageView(mailbox, "k3s", "UTC").render(
+        "Overview",
+        "application",
+        status=status,
+        application=blog,
+        history=ApplicationHistory(points=tuple(points), restores=()),
+        describe_loss=describe_loss,
+        describe_last_test=describe_last_test,
+        find_kind=find_kind,
+    )
+
+    queries = re.findall(r'<a [^>]*href="/restore/plan\?([^"]*)"', page)
+    assert [name for query in queries for name in parse_qs(html.unescape(query))["name"]] == undone
+    assert f"It does not restore {used.source}." in page
 
 
 def test_data_that_cannot_be_restored_has_no_age() -> None:
