@@ -22,6 +22,7 @@ from drkit.common.text_format import (
 )
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
+from drkit.config.sections import LIVE_TARGET
 from drkit.restore.report import RestoreReport, open_tasks
 from drkit.sources.kinds import content_of
 from drkit.steps.recovered_points import RECOVERED
@@ -163,7 +164,8 @@ def format_result(report: RestoreReport) -> str:
     if not report.finished:
         return f"not restored: {report.attempts[-1].status} after {format_duration(report.rto_seconds)}"
 
-    summary = "; ".join((f"restored to {report.target} in {report.rto_seconds:.1f} s", *_format_origins(report)))
+    action = "restored" if report.target == LIVE_TARGET else f"restored to {report.target}"
+    summary = "; ".join((f"{action} in {report.rto_seconds:.1f} s", *_format_origins(report)))
     if report.partial:
         return f"partially {summary}; items not restored: {len(report.partial)}"
     return f"{summary}; {_format_comparison(report)}"
