@@ -111,8 +111,10 @@ def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, rep
 
         workers = [node.name for node in artifacts.worker_nodes(lab)]
         artifacts.copy_to_nodes(engine, workers, required_images.values(), reporter)
-        # Hardening moves the operator to the k3s server, which therefore needs its image too.
-        artifacts.copy_to_nodes(engine, [k3s_server.name], [required_images[CNPG]], reporter)
+
+        # Hardening moves the operator to the k3s servers, which therefore need its image too.
+        k3s_servers = [node.name for node in lab.by_role(ContainerRole.SERVER)]
+        artifacts.copy_to_nodes(engine, k3s_servers, [required_images[CNPG]], reporter)
 
         preparation.result()
 
