@@ -378,9 +378,7 @@ def _add_budget(
         return
 
     # A Job has no replicas to take a percentage of. While a budget covers even a finished one, it allows no eviction.
-    selector: Object = {"matchLabels": dict(labels)}
-    if any(owner.owns(pod) and _JOB_LABEL in pod.labels for pod in snapshot.pods):
-        selector["matchExpressions"] = [{"key": _JOB_LABEL, "operator": "DoesNotExist"}]
+    selector = {"matchLabels": dict(labels), "matchExpressions": [{"key": _JOB_LABEL, "operator": "DoesNotExist"}]}
 
     yield Tuning(
         target=BudgetView(namespace=owner.namespace, name=f"{owner.name}-failover"),
@@ -520,7 +518,8 @@ def _evict_lost_instance(database: PostgresView) -> Iterator[Tuning]:
         spec={"affinity": {"tolerations": [at_once, *others]}},
         change="tolerationSeconds 0 on a lost node",
         shortens=SERVICE,
-        price="a node that stalls beyond the grace period restarts its instance; this change switches the primary once",
+        price="a node that stalls or loses the API for longer than the grace period restarts its instance;"
+        " this change switches the primary once",
     )
 
 
