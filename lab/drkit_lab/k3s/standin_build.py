@@ -97,6 +97,7 @@ class GoModule:
         packages: the main packages to build: ``.``, a subdirectory, or a package of a required module.
         variables: the values that the linker sets, by full variable name.
         go: the minimum Go version. An older toolchain downloads this version first.
+        wrapper: a command that runs in the module's directory, and gets the build command as further arguments.
     """
 
     name: str
@@ -105,6 +106,7 @@ class GoModule:
     variables: tuple[tuple[str, str], ...] = ()
     go: str = "1.24.0"
     parent_directory: Path = MODULES
+    wrapper: tuple[str, ...] = ()
 
     @property
     def source(self) -> Path:
@@ -130,6 +132,7 @@ ADDONS_MODULE = GoModule(
     packages=("./coredns", "./kube-router", "./pause", "github.com/rancher/local-path-provisioner"),
     variables=(("main.VERSION", f"v{LOCAL_PATH_VERSION}"),),
     go="1.26.5",
+    wrapper=("bash", "with-small-client-go"),
 )
 """One module for all add-ons: client-go takes most of the compile time, and this way it is compiled once."""
 
@@ -159,7 +162,7 @@ def compile_module(
         if all(path.exists() for path in programs.values()):
             return programs
 
-        report(f"compiling {', '.join(programs)}; this takes minutes, and the result is cached")
+        report(f"compiling {', '.join(programs)}; this can take minutes, and the result is cached")
         with workspace(_program_cache()) as directory:
             source = directory / "source"
             shutil.copytree(module.source, source)
@@ -190,6 +193,7 @@ def build_command(module: GoModule, go: str) -> list[str]:
     linker_flags = " ".join(["-s", "-w", *variables])
 
     return [
+        *module.wrapper,
         go,
         "build",
         "-trimpath",
