@@ -45,10 +45,14 @@ from drkit_lab.k3s.released import CustomK3s
 from drkit_lab.stand_in_policy import check_stand_in_allowed
 from drkit_lab.topology import LabSpec
 
-_SLIM_SETTINGS = {
-    "etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\npath-exclude /usr/share/doc/*\npath-exclude /usr/share/locale/*\n",
-    "etc/apt/apt.conf.d/lab": 'Acquire::Languages "none";\n',
-}
+_SLIM_OPTIONS = (
+    "--dpkgopt=force-unsafe-io",
+    "--dpkgopt=path-exclude /usr/share/doc/*",
+    "--dpkgopt=path-exclude /usr/share/locale/*",
+    '--aptopt=Acquire::Languages "none"',
+    # The first packages are unpacked without dpkg.
+    '--customize-hook=rm -rf "$1"/usr/share/locale/*',
+)
 """As in Debian's slim image, packages are installed without fsync, documentation and translations."""
 _UPSTREAM_BASE = f"debian:{DEBIAN_SUITE}-slim"
 _BUILD_SECONDS = 3600.0
@@ -136,13 +140,13 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
         if image_exists(engine, BASE_IMAGE):
             return BASE_IMAGE
 
-        reporter.note("building the lab's images; with all compiling, this takes 5 to 10 minutes on two cores, once")
+        reporter.note("building the lab's images; with all compiling, this takes 2 to 3 minutes on two cores, once")
         try:
             engine.images.pull(_UPSTREAM_BASE).tag(BASE_IMAGE)
         except DockerException as error:
             _log.info("pulling %s: %s", _UPSTREAM_BASE, error)
             reporter.note(f"cannot pull {_UPSTREAM_BASE}: building it from Debian's packages")
-            _debootstrap(engine, reporter)
+            _bootstrap_debian(engine, reporter)
 
     return BASE_IMAGE
 
@@ -209,33 +213,28 @@ def _build(engine: DockerClient, image: ImageRecipe | ImageLayer, context: Binar
         raise DrkitError(f"the image {image.name} could not be built: {error}") from error
 
 
-def _debootstrap(engine: DockerClient, reporter: Reporter) -> None:
-    """Build the base image from Debian's packages."""
-    _check_debootstrap_requirements()
+def _bootstrap_debian(engine: DockerClient, reporter: Reporter) -> None:
+    """Build the base image from Debian's packages. mmdebstrap is much faster than debootstrap."""
+    _check_bootstrap_requirements()
 
-    with workspace(cache_dir() / "lab") as directory, reporter.task(f"debootstrap of Debian {DEBIAN_SUITE}"):
+    with workspace(cache_dir() / "lab") as directory, reporter.task(f"installing Debian {DEBIAN_SUITE} in an image"):
         root = directory / "root"
 
         # In a private mount namespace, mounts vanish even after a kill, so cleanup cannot descend into them.
-        argv = ["unshare", "--mount", "debootstrap", "--variant=minbase", DEBIAN_SUITE, str(root)]
+        argv = ["unshare", "--mount", "mmdebstrap", "--variant=minbase", *_SLIM_OPTIONS, DEBIAN_SUITE, str(root)]
         if mirror := packages.debian_mirror():
             argv.append(mirror)
 
         result = process.run(argv, deadline=_BUILD_SECONDS, env=process.clean_environment())
         if result.status != 0:
             output = result.stdout.decode(errors="replace") + result.stderr
-            raise DrkitError(f"debootstrap failed\n{process.tail(output)}", "Debian's package mirror must be reachable")
-
-        for package in (root / "var/cache/apt/archives").glob("*.deb"):
-            package.unlink()
-        for path, text in _SLIM_SETTINGS.items():
-            (root / path).write_text(text, encoding="utf-8")
+            raise DrkitError(f"mmdebstrap failed\n{process.tail(output)}", "Debian's package mirror must be reachable")
 
         _import_root_filesystem(engine, root)
 
 
-def _check_debootstrap_requirements() -> None:
-    missing = [program for program in ("debootstrap", "tar") if shutil.which(program) is None]
+def _check_bootstrap_requirements() -> None:
+    missing = [program for program in ("mmdebstrap", "tar") if shutil.which(program) is None]
     if os.geteuid() != 0:
         missing.append("root privileges")
 
@@ -243,7 +242,7 @@ def _check_debootstrap_requirements() -> None:
         requirements = " and ".join(missing)
         raise PreflightFailed(
             f"cannot pull {_UPSTREAM_BASE}, and building it from Debian's packages requires {requirements}",
-            "make a registry reachable (docker pull debian:trixie-slim), or, as root: apt-get install debootstrap",
+            "make a registry reachable (docker pull debian:trixie-slim), or, as root: apt-get install mmdebstrap",
         )
 
 
@@ -350,9 +349,9 @@ def _ensure_kubernetes_with_addons(engine: DockerClient, reporter: Reporter) -> 
         ensure_image(engine, machine, reporter)
         ensure_layer(engine, kubernetes, reporter)
 
-    # The add-ons compile while the images below them are built. Their layer then finds the programs in the cache.
+    # The programs are downloaded and compiled while the images below them are built. Their layers find them cached.
     if not image_exists(engine, addons.tag):
-        concurrently(ensure_kubernetes, compile_addons)
+        concurrently(ensure_kubernetes, packages.ensure_kubernetes, compile_addons)
 
     return ensure_layer(engine, addons, reporter)
 

@@ -19,15 +19,24 @@ RECIPES_DIRECTORY = Path(__file__).parent / "images"
 
 DEBIAN_SUITE = "trixie"
 BASE_IMAGE = f"{REPOSITORY}/base:{DEBIAN_SUITE}"
-"""The pulled and the debootstrapped image have the same packages, so they share one tag."""
+"""The pulled and the locally built image have the same packages, so they share one tag."""
 
 NODE_PYTHON = "/opt/lab/bin/python3"
 """The lab's own interpreter on a node, which has none on its PATH."""
 
 POSTGRES = "postgresql"
 """The workload's PostgreSQL image, which scratch servers use too."""
-_PARENTS = {"box": "sshd", "host": "sshd", "node": "host"}
-"""The recipes that build on another recipe instead of the base image. sshd keeps apt's lists for the host's build."""
+_PARENTS = {
+    "balancer": "common",
+    "database": "common",
+    "dns": "common",
+    POSTGRES: "common",
+    "sshd": "common",
+    "box": "sshd",
+    "host": "sshd",
+    "node": "host",
+}
+"""The recipes that build on another recipe instead of the base image."""
 _HASH_DIGITS = 12
 
 _EPOCH = "1970-01-01T00:00:00Z"

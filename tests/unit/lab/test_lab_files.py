@@ -167,7 +167,7 @@ def test_image_tag_depends_on_all_inputs() -> None:
     assert len({layer.tag for layer in layers}) == 3
 
 
-@pytest.mark.parametrize("name", ["sshd", "node", "box", "balancer", "dns", "database"])
+@pytest.mark.parametrize("name", ["common", "sshd", "node", "box", "balancer", "dns", "database"])
 def test_build_context_has_exactly_the_copied_files(name: str) -> None:
     recipe = read_recipe(name)
     context = {file.name: file.content.decode() for file in recipe.files}

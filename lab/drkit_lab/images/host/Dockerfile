@@ -3,11 +3,11 @@
 ARG BASE
 FROM ${BASE}
 RUN apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-        systemd systemd-sysv ca-certificates \
+    && lab-install \
+        systemd systemd-sysv \
         containerd runc containernetworking-plugins iptables ipset nftables conntrack socat ethtool \
         iproute2 iputils-ping kmod procps curl e2fsprogs \
-        postgresql-client-17 python3 python3-cryptography python3-yaml \
+        python3-cryptography \
     # etcd for the k3s stand-in. It is unpacked, not installed: a k3s node has no etcd service and no etcdctl on PATH.
     && cd /tmp && apt-get download 'etcd-server=3.5.16-*' 'etcd-client=3.5.16-*' \
     && for package in etcd-*.deb; do dpkg-deb --extract "$package" /opt/etcd && rm "$package" || exit; done \

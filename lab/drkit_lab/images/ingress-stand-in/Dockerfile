@@ -2,10 +2,6 @@
 ARG BASE
 FROM ${BASE}
 USER root
-RUN apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends haproxy \
-    && apt-get clean \
-    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /usr/share/doc /usr/share/man
 COPY ingress_controller.py /usr/local/lib/ingress-stand-in/
 ENV PYTHONUNBUFFERED=1
 CMD ["python3", "/usr/local/lib/ingress-stand-in/ingress_controller.py"]
