@@ -18,7 +18,7 @@ setup: ## install what is missing; leaves the command at .venv/bin/drkit
 	@$(PYTHON_ENV)/python -m compileall -qq -j0 -x /cloudflare/ drkit lab .venv/lib || true # some packages ship files that are not valid Python
 
 demo: ## protect a cluster in containers, undo a mistake, lose every node and rebuild
-	@tools/setup --demo
+	@tools/setup --lab
 	@if tools/engine; then \
 		$(PYTHON_ENV)/python -m drkit_lab.demo cluster; \
 	else \
@@ -31,7 +31,7 @@ demo-database: ## back up one PostgreSQL database, drop it and restore it; needs
 	@$(PYTHON_ENV)/python -m drkit_lab.demo shop
 
 drill: ## kill the lab's PostgreSQL primary and measure how long users would have noticed
-	@tools/setup --demo
+	@tools/setup --lab
 	@tools/engine
 	@$(PYTHON_ENV)/python -m drkit_lab.demo drill
 

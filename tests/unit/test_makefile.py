@@ -12,8 +12,8 @@ def test_only_the_demos_omit_the_development_tools() -> None:
     options = dict(re.findall(r"^([\w-]+):.*\n\t@tools/setup *(.*)", makefile, re.MULTILINE))
     assert options == {
         "setup": "",
-        "demo": "--demo",
+        "demo": "--lab",
         "demo-database": "--demo",
-        "drill": "--demo",
+        "drill": "--lab",
         "acceptance": "--demo",
     }
