@@ -28,7 +28,7 @@ from drkit.common import process, watchdog
 from drkit.common.errors import NodeUnreachable, SourceFailed
 from drkit.common.process import Completed, DeadlineExceeded
 from drkit.common.redaction import mask
-from drkit.common.streams import ProcessOutput, write_all
+from drkit.common.streams import ProcessOutput, widen_pipe, write_all
 
 MAX_FILE_BYTES = 4 * 1024 * 1024
 """The limit of ``Node.read``, which is meant for configuration files and keys."""
@@ -252,8 +252,11 @@ class WatchedNode(ABC):
         with self._running(argv, size=0, deadline=None) as running:
             yield running
 
-    def attach(self, argv: Sequence[str]) -> AbstractContextManager[WatchedProcess]:
-        return self._running(argv, size=_ALL_INPUT, deadline=None)
+    @contextmanager
+    def attach(self, argv: Sequence[str]) -> Iterator[WatchedProcess]:
+        with self._running(argv, size=_ALL_INPUT, deadline=None) as running:
+            running.widen_stdin()
+            yield running
 
     def read(self, path: str) -> bytes | None:
         result = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_TIMEOUT_SECONDS)
@@ -393,6 +396,11 @@ class WatchedProcess:
     def fileno(self) -> int:
         """Return the file descriptor of the program's stdout."""
         return self._stdout.fileno()
+
+    def widen_stdin(self) -> None:
+        """Prepare for much input. That is not the default, because the kernel limits the size of a user's pipes."""
+        with suppress(ValueError):  # a cancellation has closed it
+            widen_pipe(self._stdin.fileno())
 
     def write(self, data: bytes) -> None:
         """Write to stdin, or raise ``NodeUnreachable``."""

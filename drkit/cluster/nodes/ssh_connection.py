@@ -11,6 +11,7 @@ host key of its first boot is being replaced. The classes at the end of this fil
 from __future__ import annotations
 
 import getpass
+import io
 import logging
 import os
 import socket
@@ -20,7 +21,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from urllib.parse import unquote, urlsplit
 from weakref import WeakSet
 
@@ -45,6 +46,9 @@ ALIVE_COUNT = 3
 _CIPHERS = ("aes128-gcm@openssh.com", "aes256-gcm@openssh.com", "aes128-ctr", "aes192-ctr", "aes256-ctr")
 _DEFAULT_KEYS = ("id_ed25519", "id_ecdsa", "id_rsa")
 _KEYGEN_SECONDS = 15.0
+_PACKET_OVERHEAD_BYTES = 128
+"""More than the headers, padding and MAC of one packet."""
+_READ_AHEAD_BYTES = 256 * 1024
 _SSH_ERRORS = (paramiko.SSHException, EOFError, OSError)
 _KEY_ERRORS = (*_SSH_ERRORS, ValueError, TypeError, UnknownKeyType, UnsupportedAlgorithm)
 
@@ -99,6 +103,7 @@ class SshConnection:
         started = time.monotonic()
         node = _Hop(label=label, host=address, port=ssh.port or host_keys.SSH_PORT, user=ssh.user)
         hops = [*_parse_jump_hosts(label, ssh.jump), node]
+        self._jump_count = len(hops) - 1
 
         process.add_stop_handler(self.close)
         try:
@@ -139,9 +144,13 @@ class SshConnection:
     def open_session(self) -> paramiko.Channel:
         """Open a channel for one command, or raise ``ConnectionError``."""
         try:
-            return self._transport.open_session()
+            channel = self._transport.open_session()
         except _SSH_ERRORS as error:
             raise ConnectionError(f"cannot open an SSH session: {_reason(error)}") from error
+
+        # A full packet would not fit into one packet to the jump host, and would cost two.
+        channel.out_max_packet_size -= self._jump_count * _PACKET_OVERHEAD_BYTES
+        return channel
 
     def open_tcp(self, target: tuple[str, int]) -> paramiko.Channel:
         """Open a TCP connection from the peer to ``target``, or raise ``ConnectionError``."""
@@ -431,6 +440,24 @@ def _keys_in_file(file: Path) -> Generator[paramiko.PKey, None, None]:
         yield key
 
 
+class _BufferedSocket:
+    """Reads many packets at once. paramiko reads twice for each, and a channel moves its whole buffer for each read."""
+
+    def __init__(self, sock: socket.socket | paramiko.Channel) -> None:
+        self._socket = sock
+        self._received = io.BytesIO()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._socket, name)
+
+    def recv(self, size: int) -> bytes:
+        if data := self._received.read(size):
+            return data
+
+        self._received = io.BytesIO(self._socket.recv(_READ_AHEAD_BYTES))
+        return self._received.read(size)
+
+
 class _Packetizer(Packetizer):
     """Takes every packet from the peer as an answer to the keepalives, and never starts a key exchange."""
 
@@ -440,6 +467,9 @@ class _Packetizer(Packetizer):
 
     unanswered = 0
     """The number of keepalives sent since the last packet arrived."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        super().__init__(cast("socket.socket", _BufferedSocket(sock)))
 
     def read_message(self) -> tuple[int, paramiko.Message]:
         message = super().read_message()

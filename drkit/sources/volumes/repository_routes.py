@@ -180,11 +180,12 @@ class _RelayedConnection:
         assert stdin and stdout and stderr  # noqa: S101, PT018 - opened by spawn
 
         widen_pipe(stdin.fileno())
+        widen_pipe(stdout.fileno())
         self._requests = stdin
         self._stderr = process.TailReader(stderr)
 
         self._unpacker = msgpack.Unpacker(raw=True, max_buffer_size=_MAX_REQUEST_BYTES)
-        self._packer = msgpack.Packer(use_bin_type=False)
+        self._packer = msgpack.Packer(use_bin_type=False, autoreset=False)  # reusing its buffer saves page faults
 
         self._responses = threading.Thread(target=_relay_responses, args=(os.dup(stdout.fileno()), send), daemon=True)
         self._responses.start()
@@ -192,17 +193,18 @@ class _RelayedConnection:
     def forward(self, requests: bytes) -> None:
         import msgpack  # noqa: PLC0415 - only a relay needs it
 
-        checked = []
+        self._packer.reset()
         try:
             self._unpacker.feed(requests)
             for request in self._unpacker:
                 restricted = restrict_request(request, self._repository_path)
-                checked.append(self._packer.pack(restricted))
+                self._packer.pack(restricted)
         except msgpack.UnpackException as error:
             raise ValueError("not a request of Borg") from error
 
-        with suppress(BrokenPipeError):  # the agent notices that the responses end
-            write_all(self._requests.fileno(), memoryview(b"".join(checked)))
+        # After a broken pipe, the agent notices that the responses end.
+        with self._packer.getbuffer() as checked, suppress(BrokenPipeError):
+            write_all(self._requests.fileno(), checked)
 
     def close(self) -> str:
         """Let ``borg serve`` release its lock, and return its log."""

@@ -114,6 +114,12 @@ def test_jump_host_key_is_checked(host: BorgServer) -> None:
     assert f"jump host {jump}: its host key is unknown" in failure(new_node(host, jump=jump)).message
 
 
+def test_many_packets_pass_a_jump_host_intact(host: BorgServer) -> None:
+    data = os.urandom(5_000_000)  # more than SSH's window
+    with closing(new_node(host, jump=f"127.0.0.1:{host.port}")) as node:
+        assert node.run(["cat"], stdin=data, deadline=120).stdout == data
+
+
 def test_node_is_reached_once_it_is_up_and_its_key_is_pinned(host: BorgServer, node: SshNode) -> None:
     host.stop()
     assert "is unreachable" in failure(node).message

@@ -6,6 +6,7 @@ appends. A compaction moves data to other files, and a reader that then misses a
 
 from __future__ import annotations
 
+import ctypes
 import os
 import stat
 from collections.abc import Callable, Iterator
@@ -18,6 +19,9 @@ from drkit.borg_internals.items import Chunks, Item, chunks_of, is_hard_link, ma
 from drkit.borg_internals.reading import BorgArchive, BorgRepository
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import Fields, RepositoryAccess, TaskFailed
+
+_MALLOC_PARAMETERS = {"MALLOC_TRIM_THRESHOLD_": -1, "MALLOC_MMAP_THRESHOLD_": -3}
+"""The numbers that mallopt(3) has for these variables."""
 
 
 class VolumeRepository:
@@ -40,6 +44,7 @@ class VolumeRepository:
         # In a session of its own, ssh outlives the signal that stops the task, and carries Borg's last checkpoint.
         os.environ.update(access.environment, BORG_RSH=f"setsid {access.shell}", BORG_BASE_DIR=str(scratch))
         os.environ.setdefault("USER", str(os.geteuid()))  # Borg records it, and fails if no account has this id
+        _configure_malloc(access.environment)
 
     def provide_passphrase(self) -> None:
         """Let Borg read the passphrase once, from a pipe."""
@@ -68,6 +73,15 @@ class VolumeRepository:
 
             with suppress(Exception):  # the next attempt reports what is wrong
                 reading.wait_for_writers(self.url, self.lock_wait)
+
+
+def _configure_malloc(environment: dict[str, str]) -> None:
+    """Apply the variables for malloc to this process. glibc reads them only when a program starts."""
+    with suppress(AttributeError):  # musl has no mallopt
+        mallopt = ctypes.CDLL(None).mallopt
+        for name, value in environment.items():
+            if name in _MALLOC_PARAMETERS:
+                mallopt(_MALLOC_PARAMETERS[name], int(value))
 
 
 class OpenRepository:
