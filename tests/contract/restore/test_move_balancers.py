@@ -187,7 +187,7 @@ def test_only_what_worked_at_the_backup_is_awaited(
     with pytest.raises(RestoreFailed, match=r"k3s-lb: no healthy target .* port 80 unhealthy"):
         case.run(MoveBalancer())
     (waiting,) = progress
-    assert f"load balancer k3s-lb: {case.server('k3s-w1').name} port 80 unhealthy" in waiting
+    assert "for load balancer k3s-lb to find the new nodes healthy" in waiting
 
 
 @pytest.mark.slow
