@@ -7,7 +7,7 @@ But the user undoes the database that is named here, so a mere guess among a ser
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -28,6 +28,8 @@ from drkit.steps.plan_contents import DataLocation
 from drkit.vault.points.applications import DataItem, Protection, UsedDatabase
 
 _DATABASE_VARIABLE = re.compile(r"PGDATABASE|.*(?:POSTGRES(?:QL)?_*(?:DB|DATABASE)|(?:DB|DATABASE)_*(?:NAME|DATABASE))")
+_OTHER_ENGINE = re.compile(r"MONGO|MARIA|MYSQL|INFLUX|REDIS")
+"""A variable such as ``MONGODB_DATABASE`` says nothing about PostgreSQL."""
 _DATABASE_NAME = re.compile(r"(?P<database>[\w-]+)")
 _DATABASE_URL = re.compile(rf"(?:jdbc:)?postgres(?:ql)?(?:\+\w+)?://[^/]*/{_DATABASE_NAME.pattern}(?:\?.*)?")
 
@@ -69,10 +71,21 @@ def find_used_databases(
             servers.append(_Server(item=item.replace(name=str(ref)), location=location, databases=databases))
 
     one_per_workload = list({workload_of(pod): pod for pod in pods}.values())
+    connections = [
+        (server, pod, text)
+        for server in servers
+        for pod, text in _read_clients(settings.cluster, one_per_workload, server.location)
+    ]
+    server_counts = Counter(workload_of(pod) for server, pod, _ in connections if server.databases)
+
     used: dict[str, set[UsedDatabase]] = defaultdict(set)
-    for server in servers:
-        for pod, text in _read_clients(settings.cluster, one_per_workload, server.location):
-            used[fields.namespace(pod)].update(_choose_data(server, _declared_databases(settings, pod), text))
+    for server, pod, text in connections:
+        chosen = _choose_data(server, _declared_databases(settings, pod), text)
+
+        may_mean_another_server = bool(server.databases) and server_counts[workload_of(pod)] > 1 and len(chosen) > 1
+        if may_mean_another_server:
+            chosen = [database.replace(is_guess=True) for database in chosen]
+        used[fields.namespace(pod)].update(chosen)
 
     return {namespace: _without_repeats(items) for namespace, items in used.items()}
 
@@ -119,7 +132,8 @@ def _declared_databases(settings: PodSettings, pod: Object) -> set[str]:
     declared = set()
     for container in list_containers(pod):
         for name, value in settings.variables(fields.namespace(pod), container).items():
-            pattern = _DATABASE_NAME if _DATABASE_VARIABLE.fullmatch(name) else _DATABASE_URL
+            holds_name = _DATABASE_VARIABLE.fullmatch(name) and not _OTHER_ENGINE.search(name)
+            pattern = _DATABASE_NAME if holds_name else _DATABASE_URL
             if match := pattern.fullmatch(value):
                 declared.add(match["database"])
 

@@ -67,6 +67,11 @@ def uses(*objects: Object, **settings: Any) -> list[str]:
         ({"URI": f"postgresql://shop:secret@{POOLER}:5432/shop_staging", "TITLE": "shop"}, [STAGING]),
         ({"PGHOST": "alias", "PGUSER": "shop", "PGDATABASE": "shop_staging"}, [STAGING]),
         ({"CONFIG": f"driver=postgres host={POOLER} dbname=shop"}, [SHOP]),
+        ({"CONFIG": f"host={POOLER} dbname=shop", "MONGODB_DATABASE": "logs"}, [SHOP]),
+        (
+            {"SHOP": f"postgres://{POOLER}/shop", "WIKI": "postgres://pg.data/wiki"},
+            [SHOP, "database/data/plain/shop?", "database/data/plain/wiki?"],
+        ),
         ({"PGHOST": POOLER}, [f"{SHOP}?", f"{STAGING}?"]),
         ({"PGHOST": POOLER, "DB_NAME": "excluded"}, ["not covered"]),
         ({"PGHOST": "down-rw.data"}, ["database/data/down?"]),
