@@ -49,6 +49,8 @@ class CloseGate(Step):
 
         api = admin_api(call)
         old_api_servers = find_old_api_servers(api, context.shared(TargetMachines).addresses())
+        if not old_api_servers and call.is_retry and (earlier := keeper.read()):
+            old_api_servers = earlier.old_api_servers  # the interrupted attempt has removed their endpoints
         gate = gate.replace(old_api_servers=old_api_servers)
 
         keeper.close(gate.awaiting([*_pending_claims(context), *planned_data(context)]))
