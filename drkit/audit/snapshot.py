@@ -152,7 +152,7 @@ class AuditSnapshot(ClusterView):
         versions = (fields.parse_version(node.version) for node in self.servers or self.nodes)
         return min((version for version in versions if version), default=None)
 
-    def all_nodes_have(self, minimum: tuple[int, int, int]) -> bool:
+    def all_nodes_run_at_least(self, minimum: tuple[int, int, int]) -> bool:
         """Return whether every node is known to run at least this version of Kubernetes."""
         versions = [fields.parse_version(node.version) for node in self.nodes]
         return all(version is not None and version >= minimum for version in versions)

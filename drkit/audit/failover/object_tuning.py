@@ -463,7 +463,7 @@ def _delay_stop(
     snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, container_names: Sequence[str]
 ) -> Iterator[Tuning]:
     """Let evicted pods keep serving for a moment: Kubernetes stops a pod while it is still removing its endpoints."""
-    if not snapshot.all_nodes_have(_SLEEP_ACTION_SINCE):
+    if not snapshot.all_nodes_run_at_least(_SLEEP_ACTION_SINCE):
         _log.info("not delaying the stop of %s: that needs Kubernetes 1.30", owner.subject)
         return
 

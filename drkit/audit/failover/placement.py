@@ -39,10 +39,15 @@ def _tolerates(pod_spec: Object, taint: NodeTaint) -> bool:
     if taint.effect == "PreferNoSchedule":
         return True
 
-    return any(
-        fields.text(entry, "key") in {"", taint.key} and fields.text(entry, "effect") in {"", taint.effect}
-        for entry in fields.items(pod_spec, "tolerations")
-    )
+    return any(_matches_taint(toleration, taint) for toleration in fields.items(pod_spec, "tolerations"))
+
+
+def _matches_taint(toleration: Object, taint: NodeTaint) -> bool:
+    has_key = fields.text(toleration, "key") in {"", taint.key}
+    has_value = fields.text(toleration, "operator") == "Exists" or fields.text(toleration, "value") == taint.value
+    has_effect = fields.text(toleration, "effect") in {"", taint.effect}
+
+    return has_key and has_value and has_effect
 
 
 def anti_affinity_terms(pod_spec: Object) -> list[Object]:

@@ -196,7 +196,9 @@ def _choose_timing(
     snapshot: AuditSnapshot, profile: FailoverProfile, declared: FailoverConfig | None
 ) -> NodeTiming | None:
     """Return the timing to declare for the nodes. None leaves them with the user's own, stricter settings."""
-    timing = profile.nodes if snapshot.all_nodes_have(KUBELET_DROP_INS_SINCE) else _TIMING_WITH_DEFAULT_HEARTBEAT
+    timing = (
+        profile.nodes if snapshot.all_nodes_run_at_least(KUBELET_DROP_INS_SINCE) else _TIMING_WITH_DEFAULT_HEARTBEAT
+    )
 
     current_grace = grace_period(snapshot).seconds
     if current_grace < timing.grace:
@@ -306,7 +308,7 @@ def _find_limits(
     snapshot: AuditSnapshot, section: FailoverConfig, backend_by_url: Mapping[str, WorkloadView | None]
 ) -> Iterator[str]:
     """Yield notes on what the plan cannot improve, and on the side effects of applying it."""
-    if not snapshot.all_nodes_have(KUBELET_DROP_INS_SINCE):
+    if not snapshot.all_nodes_run_at_least(KUBELET_DROP_INS_SINCE):
         grace = _TIMING_WITH_DEFAULT_HEARTBEAT.grace
         yield f"k3s before 1.32 reads no kubelet drop-ins, so the shortest grace period is {grace} s"
     if len(snapshot.servers) > 1 and section.nodes:

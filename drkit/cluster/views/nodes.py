@@ -31,6 +31,7 @@ class NodeTaint(View):
     """Keeps pods without a matching toleration off a node."""
 
     key: str = ""
+    value: str = ""
     effect: str = ""
     time_added: Timestamp | None = None
 
