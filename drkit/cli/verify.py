@@ -178,7 +178,8 @@ def _print_report(report: VerifyReport) -> None:
     listed = checks
     if not is_verbose():
         listed = [check for check in checks if check.problems or check.subject in warnings]
-        print_line(f"ok    {len(checks) - len(listed)} of {len(checks)} checks; --verbose lists them")
+    if unlisted := len(checks) - len(listed):
+        print_line(f"ok    {unlisted} of {len(checks)} checks; --verbose lists them")
 
     for check in listed:
         _print_check(check.subject, check.problems, warnings.get(check.subject, []))

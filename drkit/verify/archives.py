@@ -239,12 +239,10 @@ class VerifyRun:
         return False
 
     def _check_repository(self, vault: str, phase: Phase) -> None:
-        with (
-            self._collect_or_skip(f"vault {vault}"),
-            phase.step(f"borg check of vault {vault}", f"check vault {vault}"),
-        ):
+        with self._collect_or_skip(f"vault {vault}"):
             try:
-                self._vaults[vault].check()
+                with phase.step(f"borg check of vault {vault}", f"check vault {vault}"):
+                    self._vaults[vault].check()
             except (VaultFull, VaultReadOnly) as error:
                 # borg check needs to write. The archives can still be read, so the run continues.
                 self.access_errors.append(error)
