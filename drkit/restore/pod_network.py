@@ -117,11 +117,11 @@ class CheckPodNetwork(Step):
 
 def _wait_for_ingress(api: KubeApi) -> None:
     """Wait before traffic moves: a load balancer whose first check fails needs several intervals to trust a node."""
-    workloads = ClusterView().read(api, WORKLOAD_VIEWS)
-    controllers = [workload for workload in workloads.workloads if workload.is_ingress]
+    cluster = ClusterView().read(api, WORKLOAD_VIEWS)
+    controllers = [workload for workload in cluster.workloads if workload.is_ingress]
 
     def are_all_ready() -> bool:
-        view = workloads.read(api, [PodView])
+        view = cluster.read(api, [PodView])
         return all(pod.ready for controller in controllers for pod in view.pods_of(controller))
 
     poll(are_all_ready, seconds=_INGRESS_SECONDS, interval=_POLL_SECONDS)

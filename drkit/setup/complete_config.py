@@ -118,9 +118,11 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
     urls = {name: f"{location.rstrip('/')}/{name}" for name in SOURCE_GROUPS if name in config.vaults}
     old_vaults = {name: config.vaults[name] for name, url in urls.items() if config.vaults[name].url != url}
 
+    has_no_backup = bool(find_unused_location(file))
+
     changes = Changes()
     for name, old in old_vaults.items():
-        is_unused = old.url.startswith(PLACEHOLDER_VAULT_URL) or find_unused_location(file)
+        is_unused = old.url.startswith(PLACEHOLDER_VAULT_URL) or has_no_backup
         if old.is_remote and not is_unused:
             raise UsageError(f"--vault: {file} already uses {old.url}", "for another setup, add --config FILE")
 

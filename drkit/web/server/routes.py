@@ -67,7 +67,7 @@ def _application() -> str:
 
     history = None
     if application:
-        used = tuple(used.source for used in application.uses)
+        used = tuple(database.source for database in application.uses)
         history = _view().ask(ShowApplication(name=name, parts=application.parts, used=used))
 
     return _view().render(
