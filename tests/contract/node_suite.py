@@ -132,7 +132,7 @@ class NodeSuite:
         mark = f"{MARK}2"
         with node.open(["sh", "-c", f"echo on; sleep {mark}; true"]) as output:
             assert os.read(output.fileno(), 10) == b"on\n"
-            assert sleeping(node, mark)
+            until(lambda: sleeping(node, mark))
         until(lambda: not sleeping(node, mark))
 
     def test_closing_the_stream_during_startup_stops_the_program(self, node: Node) -> None:
