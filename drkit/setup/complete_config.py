@@ -45,12 +45,11 @@ from drkit.setup.discover import (
     DNS_TOKEN_VARIABLE,
     PLACEHOLDER_VAULT_URL,
     READ_TOKEN_VARIABLE,
-    SSH_KEY_FILE,
     TOKEN_FILE,
     TOKEN_VARIABLE,
 )
 from drkit.setup.hetzner_project import match_project
-from drkit.setup.vault_keys import make_vault_keys, vault_login
+from drkit.setup.vault_keys import has_generated_key, make_vault_keys, vault_login
 from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
 from drkit.traffic.moves import TrafficPlan
 from drkit.vault.points.archive_names import slug
@@ -100,8 +99,7 @@ def find_unused_location(file: Path) -> str:
     locations = set()
     for name in config.vaults.keys() - config.derived_vaults:
         vault = config.vaults[name]
-        has_generated_key = vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
-        if not (vault.is_remote and has_generated_key):
+        if not (vault.is_remote and has_generated_key(file, name, vault)):
             return ""
         locations.add(vault.url.removesuffix(f"/{name}"))
 

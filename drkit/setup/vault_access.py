@@ -15,7 +15,8 @@ from drkit.common import process
 from drkit.common.errors import HostKeyError, NoRepository, VaultUnreachable
 from drkit.config.loader import load_config
 from drkit.config.sections import VaultConfig
-from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
+from drkit.setup.discover import AUTHORIZED_KEYS_FILE
+from drkit.setup.vault_keys import has_generated_key
 from drkit.vault.site import open_site
 from drkit.vault.ssh_multiplexer import shared_connection
 
@@ -42,8 +43,7 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
             trusted = fingerprint or _confirm_host_key(vault, ask)
             host_keys.trust_host_key(vault.url, vault.ssh, trusted)
 
-        has_generated_key = vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
-        if has_generated_key:
+        if has_generated_key(file, name, vault):
             authorize_keys(vault, file.with_name(AUTHORIZED_KEYS_FILE), ask, upload=upload)
 
     site = open_site(file)

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from drkit.common import process, state
 from drkit.common.errors import ConfigurationError
 from drkit.config.model import default_wal_url
-from drkit.config.sections import CLUSTER, DATABASES
+from drkit.config.sections import CLUSTER, DATABASES, VaultConfig
 from drkit.config.volume_section import volume_repositories_url
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
 from drkit.vault.fill_level import df_command
@@ -44,6 +44,11 @@ def vault_login(vault: str) -> dict[str, str]:
         "space_key": _SPACE_KEY_FILE,
         "known_hosts": "known_hosts",
     }
+
+
+def has_generated_key(file: Path, name: str, vault: VaultConfig) -> bool:
+    """Return whether a vault logs in with the key that ``make_vault_keys`` creates beside the configuration file."""
+    return vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
 
 
 def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:

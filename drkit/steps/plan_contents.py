@@ -75,6 +75,14 @@ class DataLocation:
         objects = (self.server, self.cluster, *self.claims)
         return next((ref.namespace for ref in objects if ref), "")
 
+    @property
+    def first_claim(self) -> Ref | None:
+        """The claim of the instance with which CloudNativePG starts a new ``cluster``."""
+        if self.cluster is None:
+            return None
+
+        return Ref(self.cluster.namespace, f"{self.cluster.name}-1")
+
 
 @dataclass(frozen=True)
 class PlannedChange:

@@ -14,11 +14,12 @@ import msgpack
 import pytest
 
 from drkit.backup.create_point import create_point
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common.clock import SystemClock
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.sources.volumes.agent.protocol import Disconnected, Failure, Frame, Progress, Result, encode_frame
-from drkit.sources.volumes.claims import HOSTNAME_LABEL, node_names
+from drkit.sources.volumes.claims import node_names
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.job import VolumeMounts, build_job
 from drkit.sources.volumes.repository_routes import RelayedRoute

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from drkit.audit.failover.placement import (
-    HOSTNAME_LABEL,
     anti_affinity_terms,
     eligible_nodes,
     needs_own_node,
@@ -33,7 +32,7 @@ from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import ObjectView
-from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL, NodeView
+from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL, HOSTNAME_LABEL, NodeView
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView, PostgresView
 from drkit.cluster.views.workloads import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView

@@ -6,10 +6,9 @@ from collections.abc import Iterable
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.nodes import NodeTaint, NodeView
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeTaint, NodeView
 from drkit.cluster.views.pods import PodView
 
-HOSTNAME_LABEL = "kubernetes.io/hostname"
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 

@@ -33,6 +33,7 @@ from drkit.audit.rules.postgres_availability import is_operator
 from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.cluster.views.base import LabelSelector
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView
 from drkit.cluster.views.workloads import DaemonSetView, WorkloadView
@@ -47,8 +48,7 @@ _STATEFUL_ADVICE: Final = (
 )
 _TAINT: Final = "node-role.kubernetes.io/control-plane=true:NoSchedule"
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
-_HOSTNAME_LABEL: Final = "kubernetes.io/hostname"
-_TOPOLOGIES: Final = frozenset({_HOSTNAME_LABEL, "topology.kubernetes.io/zone"})
+_TOPOLOGIES: Final = frozenset({HOSTNAME_LABEL, "topology.kubernetes.io/zone"})
 
 _Role = Literal["dns", "operator", "ingress", "application"]
 """What a workload does. The entire cluster depends on each of the first three, so these have rules of their own."""
@@ -97,7 +97,7 @@ def _role(workload: WorkloadView) -> _Role:
 def _spread_patch(workload: WorkloadView) -> dict[str, Any]:
     constraint = {
         "maxSkew": 1,
-        "topologyKey": _HOSTNAME_LABEL,
+        "topologyKey": HOSTNAME_LABEL,
         "whenUnsatisfiable": "ScheduleAnyway",
         "labelSelector": {"matchLabels": workload.selector_labels},
     }
@@ -260,7 +260,7 @@ def _pooler_template(pooler: PoolerView) -> dict[str, Any]:
     A template must have containers, and a patch replaces the lists of containers and affinity terms entirely.
     """
     pod_spec = pooler.raw_pod_spec
-    new_term = {"topologyKey": _HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: pooler.name}}}
+    new_term = {"topologyKey": HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: pooler.name}}}
     existing_terms = fields.items(pod_spec, "affinity", "podAntiAffinity", _REQUIRED)
     other_terms = [term for term in existing_terms if term != new_term]
 

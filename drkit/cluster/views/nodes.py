@@ -13,6 +13,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.views.base import Items, LabelSelector, ObjectView, View, api_resource, at
 from drkit.common.values import Timestamp
 
+HOSTNAME_LABEL = "kubernetes.io/hostname"
 CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
 _MASTER_LABEL = "node-role.kubernetes.io/master"
 _ETCD_LABEL = "node-role.kubernetes.io/etcd"

@@ -24,7 +24,7 @@ from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.live_cluster import read_live_cluster
-from drkit.service.status.points import describe_points, read_regular_points
+from drkit.service.status.points import describe_points, read_catalog_views
 from drkit.service.status.rehearsals import read_rehearsal_facts
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
 from drkit.service.status.space import read_storage_facts
@@ -36,8 +36,8 @@ from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
 from drkit.service.status.verification import configured_deep_interval
 from drkit.sources.kinds import KINDS, read_continuous_status
 from drkit.vault.linked_archives import LinkedArchives
-from drkit.vault.points.catalog import build_catalog, list_vaults
-from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+from drkit.vault.points.catalog import list_vaults
+from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.site import Site
 from drkit.verify.known_problems import failed_trials, known_problems
 from drkit.verify.recoverability import assess_recoverability
@@ -62,13 +62,10 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         listings = listing.result()
     now = clock.now()
 
-    # One catalog, as three readers see it: drkit copy takes it as listed, a restore needs to know which archives were
-    # pruned, and the verdict counts only regular backups, not the points that an undo has saved.
-    listed_catalog = build_catalog(site.slug, listings.listings, site.verifier)
-    restorable_catalog = explain_missing_archives(listed_catalog, config.retention, recorded)
-    catalog, descriptor = read_regular_points(site, restorable_catalog, listings, recorded)
+    views = read_catalog_views(site, listings, recorded)
+    catalog = views.regular
 
-    backups = assess_recoverability(config, catalog, now, descriptor)
+    backups = assess_recoverability(config, catalog, now, views.descriptor)
     source_names = [source.source for source in backups.sources]
     newest_archives = find_newest_archives(catalog, backups)
     onsite_vaults = find_onsite_vaults(config, newest_archives)
@@ -83,11 +80,11 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     # recovery key restores those if their record was lost.
     with process.thread_pool(_BACKGROUND_READS, "status") as pool:
         unreadable_volumes = pool.submit(linked.find_unreadable, reachable, newest_archives)
-        recovery = pool.submit(check_recovery, site, listed_catalog.points, unreachable)
+        recovery = pool.submit(check_recovery, site, views.listed.points, unreachable)
         continuous = pool.submit(read_continuous_status, site, reporter)
         live_cluster = pool.submit(read_live_cluster, config)
 
-        targets = read_target_findings(site, restorable_catalog, listings, recorded, linked, reporter)
+        targets = read_target_findings(site, views.restorable, listings, recorded, linked, reporter)
         vaults = tuple(read_vault_facts(name, config, listings, catalog, now, boxes) for name in site.vaults)
         deletable = tuple(read_deletable_findings(config, newest_archives, onsite_vaults, first_backup, now, boxes))
         pool.shutdown()  # wait inside the block, so that a signal stops their programs
@@ -107,9 +104,9 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         vaults=vaults,
         storages=read_storage_facts(config, listings.failed, now),
         vault_error=listings.fatal_error,
-        unused_vaults=find_unused_vaults(config, descriptor),
+        unused_vaults=find_unused_vaults(config, views.descriptor),
         unreadable_volumes=unreadable_volumes.result(),
-        copies=read_copy_facts(site, listed_catalog),
+        copies=read_copy_facts(site, views.listed),
         onsite_vaults=onsite_vaults,
         deletable=deletable,
         one_account=tuple(check_one_account(config, newest_archives)),

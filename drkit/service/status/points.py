@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from drkit.backup.shrinkage import shrinkage_findings
 from drkit.common.errors import DrkitError, VerificationFailed
@@ -12,9 +12,9 @@ from drkit.common.findings import Finding, Severity
 from drkit.service.status.facts import PointFacts, StatusFacts
 from drkit.service.status.findings import risk
 from drkit.vault.points import archive_names
-from drkit.vault.points.catalog import Catalog, VaultListings, open_descriptor
+from drkit.vault.points.catalog import Catalog, VaultListings, build_catalog, open_descriptor
 from drkit.vault.points.descriptor import OK, Descriptor
-from drkit.vault.points.missing_archives import RecordedArchives, find_missing_archives
+from drkit.vault.points.missing_archives import RecordedArchives, explain_missing_archives, find_missing_archives
 from drkit.vault.points.model import regular_points
 from drkit.vault.site import Site
 from drkit.verify.recoverability import INCOMPLETE, UNSEALED
@@ -22,16 +22,37 @@ from drkit.verify.recoverability import INCOMPLETE, UNSEALED
 _KEY_DIGEST_LENGTH = 12
 
 
-def read_regular_points(
-    site: Site, catalog: Catalog, listings: VaultListings, recorded: Mapping[str, RecordedArchives]
-) -> tuple[Catalog, Descriptor | None]:
-    """Return the catalog with only regular backups, and the descriptor of the newest cluster point if it is readable.
+@dataclass(frozen=True, kw_only=True)
+class CatalogViews:
+    """One listing of the vaults, as each of its readers sees it."""
 
-    Unreachable vaults, missing archives and an unreadable descriptor are added to the catalog's problems.
+    listed: Catalog
+    """What ``drkit copy`` takes."""
+    restorable: Catalog
+    """What a restore takes. It also knows which archives were pruned."""
+    regular: Catalog
+    """What the verdict counts: only regular backups, and not the points that an undo has saved."""
+    descriptor: Descriptor | None
+    """That of the newest regular point of the cluster, if it is readable."""
+
+
+def read_catalog_views(site: Site, listings: VaultListings, recorded: Mapping[str, RecordedArchives]) -> CatalogViews:
+    """Return the catalogs that the status needs.
 
     Args:
         recorded: the archives that this machine knew of before the vaults were listed.
     """
+    listed = build_catalog(site.slug, listings.listings, site.verifier)
+    restorable = explain_missing_archives(listed, site.config.retention, recorded)
+    regular, descriptor = _read_regular_points(site, restorable, listings, recorded)
+
+    return CatalogViews(listed=listed, restorable=restorable, regular=regular, descriptor=descriptor)
+
+
+def _read_regular_points(
+    site: Site, catalog: Catalog, listings: VaultListings, recorded: Mapping[str, RecordedArchives]
+) -> tuple[Catalog, Descriptor | None]:
+    """Add unreachable vaults, missing archives and an unreadable descriptor to the catalog's problems."""
     problems: list[DrkitError] = list(listings.unreachable)
 
     checks = find_missing_archives(site.slug, listings.listings, recorded, site.config.retention, site.verifier)

@@ -17,11 +17,11 @@ from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status
 from drkit.service.status.accepted_risks import risk_name
 from drkit.service.status.deletable_backups import read_deletable_findings
-from drkit.service.status.points import read_regular_points
+from drkit.service.status.points import read_catalog_views
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
-from drkit.vault.points.catalog import build_catalog, list_vaults
+from drkit.vault.points.catalog import list_vaults
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.site import open_site
 from drkit.verify.recoverability import assess_recoverability
 
@@ -65,10 +65,8 @@ class StorageRisks:
         now = SystemClock().now()
 
         recorded = read_all_recorded_archives(site.vaults, site.config.cluster.name)
-        listings = list_vaults(site.slug, site.vaults)
-        listed = build_catalog(site.slug, listings.listings, site.verifier)
-        restorable = explain_missing_archives(listed, site.config.retention, recorded)
-        catalog, descriptor = read_regular_points(site, restorable, listings, recorded)
+        views = read_catalog_views(site, list_vaults(site.slug, site.vaults), recorded)
+        catalog = views.regular
 
-        newest = find_newest_archives(catalog, assess_recoverability(site.config, catalog, now, descriptor))
+        newest = find_newest_archives(catalog, assess_recoverability(site.config, catalog, now, views.descriptor))
         return _Backups(newest, since=min((point.created for point in catalog.points), default=now))

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
@@ -20,7 +21,6 @@ from drkit.vault.points.descriptor import UncoveredVolume
 
 CLAIMS = "/api/v1/persistentvolumeclaims"
 VOLUMES = "/api/v1/persistentvolumes"
-HOSTNAME_LABEL = "kubernetes.io/hostname"
 HOST_PATH_PREFIX = "hostpath_"
 """A ``hostPath`` is named like a claim, with this in front. No claim has an underscore in its name."""
 

@@ -14,6 +14,7 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.text_format import format_size
@@ -22,7 +23,7 @@ from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
-from drkit.sources.volumes.claims import HOST_PATH_PREFIX, HOSTNAME_LABEL, VOLUMES, host_path_volumes, node_names
+from drkit.sources.volumes.claims import HOST_PATH_PREFIX, VOLUMES, host_path_volumes, node_names
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.steps import choose_node, has_files
 from drkit.steps.base import RestoreContext

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from drkit.cluster.kube.api import Object
-from drkit.sources.volumes import claims as volume_claims
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 
 
 def claim(namespace: str, name: str, volume: str = "", **labels: str) -> Object:
@@ -14,7 +14,7 @@ def claim(namespace: str, name: str, volume: str = "", **labels: str) -> Object:
 
 def volume(**spec: Any) -> Object:
     """Return a volume that is bound to node w1 by default."""
-    expression = {"key": volume_claims.HOSTNAME_LABEL, "operator": "In", "values": ["w1"]}
+    expression = {"key": HOSTNAME_LABEL, "operator": "In", "values": ["w1"]}
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}}
     return {
         "metadata": {"name": "pv"},

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common.text_format import join_host_port
 from drkit.isolation.machines import RESOLV_CONF
 from drkit.sources.k3s.etcd_hosts.settings import CLIENT_SETTINGS
@@ -65,7 +66,7 @@ _ALLOWED_LABELS = frozenset(
 )
 _AUTOMATIC_LABELS = frozenset(
     {
-        "kubernetes.io/hostname",
+        HOSTNAME_LABEL,
         "kubernetes.io/arch",
         "kubernetes.io/os",
         "beta.kubernetes.io/arch",

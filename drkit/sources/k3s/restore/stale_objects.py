@@ -32,6 +32,7 @@ from drkit.cluster.kube.restorable import (
     strip_generated_fields,
     unbind_claim,
 )
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.workloads import controller_identity, pod_spec
 from drkit.sources.volumes.claims import affinity_hostnames, describe_claims
@@ -86,7 +87,6 @@ _NODE_PASSWORD_SUFFIX = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM = "kube-system"
 RESTORE_RECORD_PATH = CONFIG_MAPS.object_path(_KUBE_SYSTEM, RESTORE_RECORD)
 """The ConfigMap that records which restore created the cluster."""
-_HOSTNAME_LABEL = "kubernetes.io/hostname"
 _SELECTED_NODE = "volume.kubernetes.io/selected-node"
 _NO_FINALIZERS: Object = {"metadata": {"finalizers": None}}
 
@@ -196,7 +196,7 @@ def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
     moved = copy.deepcopy(obj)
     for term in fields.items(moved, "spec", "nodeAffinity", "required", "nodeSelectorTerms"):
         for expression in term.get("matchExpressions") or ():
-            if expression["key"] == _HOSTNAME_LABEL and expression["operator"] == "In":
+            if expression["key"] == HOSTNAME_LABEL and expression["operator"] == "In":
                 expression["values"] = [successors.get(node, node) for node in expression["values"]]
 
     return moved
@@ -414,7 +414,7 @@ def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -
     for kind in WORKLOADS:
         for workload in objects[kind]:
             selector = pod_spec(workload).get("nodeSelector") or {}
-            node = selector.get(_HOSTNAME_LABEL)
+            node = selector.get(HOSTNAME_LABEL)
             if node and node not in request.nodes and controller_identity(workload) is None:
                 yield f"{describe_object(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
 

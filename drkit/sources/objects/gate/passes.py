@@ -136,10 +136,10 @@ class PodVerdicts:
             return set()
 
         locations = [data.location for data in self._gate.awaits]
-        clusters = {location.cluster for location in locations if location.cluster}
+        first_claims = {location.first_claim for location in locations if location.first_claim}
         awaited_claims = {claim for location in locations for claim in location.claims}
 
-        return {Ref(namespace, f"{name}-1") for namespace, name in clusters} - awaited_claims
+        return first_claims - awaited_claims
 
     def _is_needed_early(self, pod: Object, used: Sequence[AwaitedData]) -> bool:
         """Return whether the restore of other data may wait for a pod that has data of its own."""

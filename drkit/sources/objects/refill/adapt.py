@@ -7,11 +7,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.gitops.reconcilers import TRACKING_ID
 from drkit.sources.objects.restore.selection import object_selector
 from drkit.sources.objects.restore.workloads import pod_spec
-from drkit.sources.volumes.claims import HOSTNAME_LABEL, VOLUMES
+from drkit.sources.volumes.claims import VOLUMES
 from drkit.sources.volumes.storage_classes import STORAGE_CLASSES
 from drkit.steps.refill import Refill
 
