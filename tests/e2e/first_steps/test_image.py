@@ -17,7 +17,7 @@ from drkit_lab.docker_engine import connect
 from drkit_lab.image_build import ensure_base
 from drkit_lab.ports import free_port
 from tests.support import ROOT
-from tests.support.installation import build_image
+from tests.support.installation import AUTHORITIES, build_image
 from tests.support.site import Site, finish
 from tests.support.waiting import until
 
@@ -44,12 +44,39 @@ select id, 'Grüße, 世界 ' || id, jsonb_build_object('ü', id), 1 / id::float
 from generate_series(%s::int, %s::int) as id
 """
 _ROWS = "select notes::text from notes order by id"
+_DOWNLOAD_AND_RUN = """
+import subprocess, sys
+from drkit.downloads.catalog import server_download
+from drkit.downloads.store import ensure_download
+
+server, series = sys.argv[1:]
+programs = ensure_download(server_download(server, series))
+subprocess.run([programs / server, "--version"], check=True)
+"""
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 def test_database_is_backed_up_verified_and_restored_in_the_image(machine: str) -> None:
     output = subprocess.check_output([ROOT / "tools/check-image", build_image(machine)], text=True)
     assert f"passed on {machine} as user 10001" in output
+
+
+@pytest.mark.parametrize(
+    ("server", "series"), [("mariadbd", "10.11"), ("redis-server", "7.2")], ids=["Debian", "conda"]
+)
+def test_server_is_downloaded_with_the_restrictions_of_a_pod(server: str, series: str) -> None:
+    restrictions = ["--read-only", "--cap-drop=ALL", "--security-opt=no-new-privileges", "--volume=/tmp"]
+    downloads = [
+        "--env=DRKIT_COMPONENT=verify-deep",
+        "--env=DRKIT_DOWNLOAD_PROGRAMS=1",
+        "--env=DRKIT_PROGRAMS_DIR=/tmp/programs",
+    ]
+    authorities = [f"--volume={AUTHORITIES}:/authorities.pem:ro", "--env=SSL_CERT_FILE=/authorities.pem"]
+
+    python = ["docker", "run", "--rm", *restrictions, *downloads, *authorities, "--entrypoint=python3", build_image()]
+    version = subprocess.check_output([*python, "-c", _DOWNLOAD_AND_RUN, server, series], text=True)
+
+    assert f"{series}." in version
 
 
 def test_image_has_every_postgresql_that_its_base_offers() -> None:
