@@ -54,7 +54,8 @@ def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
     _reporters.append(report)
 
     try:
-        yield
+        with unwrapping_interrupts():
+            yield
     except DrkitError as error:
         # The watchdog has stopped the cleanup's programs and connections, so their errors only follow from the signal.
         if _overdue.is_set() and not isinstance(error, Interrupted):
@@ -62,6 +63,20 @@ def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
         raise
     finally:
         _reporters.remove(report)
+
+
+@contextmanager
+def unwrapping_interrupts() -> Iterator[None]:
+    """Raise ``KeyboardInterrupt`` also for a signal that arrives while an import creates a class.
+
+    Python 3.11 wraps every exception of ``__set_name__`` in a ``RuntimeError``.
+    """
+    try:
+        yield
+    except RuntimeError as error:
+        if isinstance(error.__cause__, KeyboardInterrupt):
+            raise KeyboardInterrupt from error
+        raise
 
 
 @contextmanager

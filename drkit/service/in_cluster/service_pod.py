@@ -13,6 +13,7 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
+from drkit.common.shutdown import unwrapping_interrupts
 from drkit.config.model import Config
 from drkit.interfaces.continuous_archive import archive_until
 from drkit.service.in_cluster.away_drills import release_if_abandoned
@@ -43,8 +44,9 @@ def run_service_pod(file: Path, log: Log) -> None:
     Nothing is reloaded: the pod is replaced when its configuration or its Secrets change.
     """
     try:
-        config = wait_for_adoption(file, log)
-        _serve(config, file, log)
+        with unwrapping_interrupts():
+            config = wait_for_adoption(file, log)
+            _serve(config, file, log)
     except KeyboardInterrupt:
         process.clear_interrupt()
         log.emit(LogLevel.INFO, "stopped")
