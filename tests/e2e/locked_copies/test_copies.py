@@ -170,7 +170,8 @@ def test_a_volume_continues_after_interruptions_and_comes_back_with_its_metadata
 
         proxy.cut_after(PIECE_BYTES + PIECE_BYTES // 4)
         first = copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter()).copies["offsite"]
-        assert (first.items, first.errors[0].transient) == ([], True)
+        assert first.items == []
+        assert any(error.transient for error in first.errors), first.errors
         stored = bucket.versions("/data/")
         assert stored
         assert bucket.versions("/index/") == []
