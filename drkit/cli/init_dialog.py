@@ -112,7 +112,8 @@ def _format_discovery(discovery: DiscoveredCluster) -> Iterator[str]:
     for cluster, databases in discovery.postgres.items():
         yield f"PostgreSQL: {cluster}: {', '.join(databases) or 'databases unknown'}"
     for probe in discovery.health_urls:
-        yield f"health URL: {probe.url}: {probe.message}"
+        consequence = "" if probe.healthy else "; unused until you enable it in drkit.yaml"
+        yield f"health URL: {probe.url}: {probe.message}{consequence}"
     if discovery.project is not None:
         yield f"Hetzner: {discovery.project.server_type} in {discovery.project.location}"
 

@@ -179,7 +179,7 @@ def _show_result(result: UndoResult, *, as_json: bool) -> None:
     else:
         print_lines(format_report(result.report, brief=not is_verbose()))
         for command in result.remove:
-            print(mask(f"to delete what was created: {printable(command)}"))
+            print(mask(f"to revert, delete what was created: {printable(command)}"))
         if result.revert:  # on one line, to be copied
             print(add_config_option(mask(f"to revert: {printable(result.revert)}")))
 

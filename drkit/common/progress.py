@@ -376,10 +376,13 @@ class TerminalReporter:
             yield
             return
 
+        # rich leaves its last picture on the screen, and later erases as many lines above the cursor.
+        _show_bars(progress, visible=False)
         progress.live.stop()
         try:
             yield
         finally:
+            _show_bars(progress, visible=True)
             progress.start()
 
     @contextmanager
@@ -414,6 +417,11 @@ class TerminalReporter:
         wrapped = wrap_text(_for_display(text), console.width)
         with _terminal_lock:
             console.print(wrapped, soft_wrap=True, style=style, markup=False, highlight=False)
+
+
+def _show_bars(progress: Progress, *, visible: bool) -> None:
+    for bar in progress.tasks:
+        bar.visible = visible
 
 
 class _Bar:

@@ -214,7 +214,7 @@ def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Bac
     if newest and request.point == LATEST and not can_detect_rollback:
         reporter.note(
             f"the newest backup in the vaults is {newest.id};"
-            " if your last backup message names a later one, stop and pass its id as --expect-point"
+            " if you know of a later one, press Ctrl-C, and pass its id as --expect-point"
         )
 
     return backups_of(site, listed, reporter)

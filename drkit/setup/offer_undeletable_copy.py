@@ -122,7 +122,7 @@ def _use_token(file: Path, token: str) -> Iterator[str]:
 
     stored = store_secret(file, f"storage-box-{min(boxes)}.token", token)
     update_config(file, {("vaults", name, "storage_box", "token"): dict(stored) for name in boxes_by_vault})
-    yield f"stored: {stored['file']}"
+    yield f"stored: {stored['file']}, a read-only token with which drkit watches the snapshots"
 
 
 # A bucket

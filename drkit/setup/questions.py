@@ -177,9 +177,9 @@ def ask_for_vault(dialog: Dialog, default: str | None, *, for_chart: bool) -> st
     """Ask until the answer is an ssh:// URL, or a directory that can be created. The login is tested later."""
     while True:
         if for_chart:
-            dialog.show("Backups go to ssh://USER@HOST:PORT/./DIR.")
+            dialog.show("Backups go to ssh://USER@HOST:PORT/./DIR (a Storage Box has port 23).")
         else:
-            dialog.show("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
+            dialog.show("Backups go to ssh://USER@HOST:PORT/./DIR (a Storage Box has port 23), or to a directory.")
 
         answer = dialog.ask("Store them in", default=default)
         if for_chart and not answer.startswith("ssh://"):

@@ -150,7 +150,8 @@ def _check_settings(snapshots: Snapshots, first_backup: datetime) -> Finding | N
         return _flaw(f"{box} keeps snapshots for less than {_MIN_KEPT_DAYS} days", _PLAN_HINT)
 
     if not snapshots.has_one_since(first_backup):
-        return note(DELETABLE, f"{box} has yet to take its first snapshot of the backups", _WAIT_HINT)
+        message = f"until the first snapshot of {box}, drkit's own keys could still destroy the backups"
+        return note(DELETABLE, message, _WAIT_HINT)
     return None
 
 

@@ -166,8 +166,7 @@ class _Adoption:
         self._is_configured = True
 
         after = load_config(self._file)
-        server_names = ", ".join(server.name for server in after.cluster.servers)
-        yield _done(f"{self._file} protects {server_names or after.cluster.name}")
+        yield _done(f"{self._file} protects the cluster {after.cluster.name}")
         yield from _describe_switch(before, after)
 
     def _back_up(self) -> Iterator[Finding]:

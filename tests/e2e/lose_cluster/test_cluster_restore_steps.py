@@ -161,7 +161,10 @@ def test_missing_object_is_named_and_changed_object_warns(
         new_cluster.kubectl("scale", "deployment", "static", "-n", "shop", "--replicas=5")
         runner.run("objects")
         assert runner.texts("warning") == [
-            "apps/deployments shop/static differs from the backup: spec.replicas changed"
+            (
+                "apps/deployments shop/static differs from the backup: spec.replicas changed;"
+                " if you had set this yourself, set it again"
+            )
         ]
 
 

@@ -140,7 +140,7 @@ def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None
         reason = "the backup records none (see cluster.token)"
     draft.warn(
         f"drkit creates a firewall for {names}, because {reason}: it admits the nodes, and from anywhere"
-        f" {', '.join(ports)}; list further ports in {section}.open_ports"
+        f" {', '.join(ports)}; list further ports, such as the API's for kubectl, in {section}.open_ports"
     )
 
     if not has_local_firewall:

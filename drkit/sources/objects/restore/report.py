@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 import re
 import shlex
-from collections import Counter
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
 from typing import Final
 
-from drkit.cluster.kube.object_diff import ObjectChange
+from drkit.cluster.kube.object_diff import CHANGED, FieldChange, ObjectChange
 from drkit.cluster.kube.restorable import is_account_token
 from drkit.common.text_format import join_truncated
 from drkit.sources.objects.partial_manifests import unreadable_kinds
@@ -25,6 +25,7 @@ from drkit.steps.request import RestoreMode
 from drkit.vault.points.descriptor import SourceEntry
 
 _MAX_LISTED_FIELDS: Final = 10
+_FROM_LIST_INDEX: Final = re.compile(r"\[\d+\].*")
 _ESSENTIAL_FIELD: Final = re.compile(r"spec\.(clusterIP|volumeName|ports\[.*\]\.nodePort)")
 """A difference here means a lost address or volume. Other fields may differ because a controller has changed them."""
 
@@ -77,8 +78,7 @@ def report_comparison(
 
 def _report_difference(call: StepCall, kind: str, change: ObjectChange) -> None:
     name = f"{kind} {qualified_name(change.namespace, change.name)}"
-    # The values are left out, because they may be secret in any kind of object.
-    paths = join_truncated([f"{field.path} {field.change}" for field in change.fields], _MAX_LISTED_FIELDS)
+    paths = describe_fields(change.fields)
 
     # A lost address or volume makes the restore partial only in a rebuild from manifests that renames no namespace.
     is_rebuilt = call.context.plan.mode is RestoreMode.MANIFESTS and not call.context.request.namespaces
@@ -88,7 +88,20 @@ def _report_difference(call: StepCall, kind: str, change: ObjectChange) -> None:
         retry = "free the old address or volume, then recreate the object"
         call.partial(f"fields of {name}", reason=paths, retry=retry, namespace=change.namespace)
     else:
-        call.warn(f"{name} differs from the backup: {paths}")
+        call.warn(f"{name} differs from the backup: {paths}; if you had set this yourself, set it again")
+
+
+def describe_fields(changes: Iterable[FieldChange]) -> str:
+    """Name the changed fields, without their values, which may be secret. Several in one unnamed list count as one."""
+    groups: dict[str, list[FieldChange]] = defaultdict(list)
+    for change in changes:
+        groups[_FROM_LIST_INDEX.sub("", change.path)].append(change)
+
+    phrases = []
+    for path, (first, *others) in groups.items():
+        phrases.append(f"{path} {CHANGED}" if others else f"{first.path} {first.change}")
+
+    return join_truncated(phrases, _MAX_LISTED_FIELDS)
 
 
 def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:

@@ -230,7 +230,7 @@ def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence
     stream = windows[0].record.stream
     dumps = _reachable_dumps(archive, catalog, windows)
     if not dumps:
-        archive.reporter.note(f"{stream}: no rows were compared: the WAL reaches no recent dump of the primary")
+        archive.reporter.note(f"{stream}: rows will be compared once the WAL covers a recent dump of the primary")
         return []
 
     dump = random.SystemRandom().choice(dumps)
