@@ -378,17 +378,16 @@ def _refuse_shortfall(
         earlier = f"for the last state before that: {option}, or add --allow-data-loss"
     choices = [earlier]
 
-    next_start: datetime | None = None
-    if at is not None:
-        next_start = next((window.start for window in history.windows if window.start > at), None)
+    later_starts = [window.start for window in history.windows if at is not None and window.start > at]
+    next_start = next((start for start in later_starts if _may_exist_at(history, start)), None)
 
-    if next_start is None:
+    if not later_starts:
         choices.append("if its server still runs, archive the rest first: drkit backup databases")
-    elif not any(change.ended < next_start for change in history.changes):
+    elif next_start and not any(change.ended < next_start for change in history.changes):
         choices.append(f"for the first state after that: {_at_option(next_start)}")
 
     goal = format_timestamp(at) if at else "its last commit"
-    reason = _explain_shortfall(history, at, has_later_window=next_start is not None)
+    reason = _explain_shortfall(history, at, has_later_window=bool(later_starts))
     loss = NoSuchPoint(f"cannot recover {history.source} to {goal}: {reason}", "\n".join(choices))
     loss.loss_ids = (f"shortfall/{history.source}",)
     return loss
@@ -427,12 +426,16 @@ def _describe_discarded(history: SourceHistory, window: RecoveryWindow, reached:
 
 def _time_to_offer(history: SourceHistory, time: datetime) -> datetime:
     """Return a time, or the database's last one if it had been dropped by then. An offer must not be refused again."""
-    choice = RecoveryChoice(windows=windows_for(history.windows, time))
-    if not any(predict_absence(history, choice, history.source, time)):
+    if _may_exist_at(history, time):
         return time
 
     database = history.database_of(history.source, time)
     return last_existence(history, database, time) or time
+
+
+def _may_exist_at(history: SourceHistory, time: datetime) -> bool:
+    choice = RecoveryChoice(windows=windows_for(history.windows, time))
+    return not any(predict_absence(history, choice, history.source, time))
 
 
 def _at_option(time: datetime) -> str:

@@ -139,6 +139,17 @@ def test_a_dump_is_taken_without_asking_only_if_nothing_is_better(
     assert [reason in loss.message for loss in choice.losses] == [True] * bool(reason)
 
 
+@pytest.mark.parametrize(("database", "is_offered"), [("shop", True), ("blog", False)])
+def test_a_later_state_is_offered_only_if_it_has_the_database(database: str, is_offered: bool) -> None:
+    later = mark(3, databases={database: 16384})
+    backup = BaseBackup(vault="databases", archive="", start=later, end=later)
+    records = [batch(3).replace(marks=(later,)), record("base", 3, base=backup)]
+    history = read_history(WalListing(records=records), "database/shop")
+
+    (loss,) = choose_recovery(history, CONFIG, mark(1).time).losses
+    assert ("for the first state after that" in loss.hint) == is_offered
+
+
 def test_the_archiver_keeps_only_the_records_of_its_spool() -> None:
     spool = WalSpool(WalArchive(CONFIG, {"wal": MemoryVault()}, PlainReporter()), "shop")
     chain = spool.chain("a", [*map(batch, range(1, 500)), batch(500, ".partial")])
