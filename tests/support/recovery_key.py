@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drkit.recovery.key import SECRET_PREFIX
+from drkit_lab.storage_box_server import BorgServer
 from tests.support.site import Site
 
 CREATE_KEY = ("keys", "rotate", "recovery-key")
@@ -25,6 +26,16 @@ def create_recovery_key(site: Site) -> Path:
     """Make a key for a ``drkit.yaml`` that was written by hand, and return its file."""
     site.run(*CREATE_KEY)
     return take_recovery_key(site.path, site.path)
+
+
+def authorize_recovery_login(server: BorgServer, config_directory: Path) -> None:
+    """Give the recovery key's login the command of the server's first key, which names Borg by its path."""
+    authorized_keys = server.directory / "authorized_keys"
+    lines = authorized_keys.read_text()
+
+    options, algorithm, _ = lines.partition("ssh-ed25519")
+    _, _, login = (config_directory / "recovery-login.pub").read_text().rpartition(algorithm)
+    authorized_keys.write_text(lines + options + algorithm + login)
 
 
 @dataclass

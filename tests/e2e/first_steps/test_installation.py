@@ -30,7 +30,7 @@ from tests.support.installation import (
 )
 from tests.support.lab.admin_machine import USER, AdminMachine
 from tests.support.lab.clean_machine import archive_checkout
-from tests.support.recovery_key import CREATE_KEY, PasswordManager, create_recovery_key
+from tests.support.recovery_key import CREATE_KEY, PasswordManager, authorize_recovery_login, create_recovery_key
 from tests.support.runbooks import document
 from tests.support.site import Site
 
@@ -148,11 +148,7 @@ def test_image_restores_a_database_from_the_recovery_key(shop: Site, borg_server
     shop.run("backup")
 
     assert "add the lines of recovery-login.pub" in shop.run(*CREATE_KEY, expect=10).err
-    authorized_keys = borg_server.directory / "authorized_keys"
-    first_line = authorized_keys.read_text()
-    options, algorithm, _ = first_line.partition("ssh-ed25519")
-    _, _, recovery_login = (shop.path / "recovery-login.pub").read_text().rpartition(algorithm)
-    authorized_keys.write_text(first_line + options + algorithm + recovery_login)
+    authorize_recovery_login(borg_server, shop.path)
     password_manager = PasswordManager(create_recovery_key(shop).read_text().strip())
 
     with emergency_container(build_image(), "--network=host") as run:

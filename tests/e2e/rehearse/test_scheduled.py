@@ -37,6 +37,7 @@ from tests.support.hollow.host_programs import APT, install
 from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.hollow.shapes import SHAPES, Dns, ShapedCluster
+from tests.support.recovery_key import authorize_recovery_login
 from tests.support.rehearsal_records import LEDGER_OF_AN_OLD_JOB
 from tests.support.site import Site, finish
 from tests.support.waiting import until
@@ -124,7 +125,11 @@ def test_pod_of_the_chart_rehearses_with_its_own_secrets_and_roles(owner: Site, 
                 owner.path / CONFIG, {("vaults", vault, "url"): box.url(vault), ("vaults", vault, "ssh"): login}
             )
         owner.environment["HCLOUD_READ_TOKEN"] = production.api.read_only_token
-        owner.run("init", "--no-input", "--no-traffic", "--kubernetes", "--rehearsal-budget=1")
+
+        init_for_chart = ("init", "--no-input", "--no-traffic", "--kubernetes", "--rehearsal-budget=1")
+        assert "recovery-login.pub" in owner.run(*init_for_chart, expect=3).out
+        authorize_recovery_login(box, (owner.path / CONFIG).parent)
+        owner.run(*init_for_chart)
 
         release = render(yaml.safe_load((owner.path / CONFIG).read_text()))
         server.apply(*(obj for obj in release.objects if re.search("Namespace|Role|ServiceAccount", obj["kind"])))

@@ -9,7 +9,10 @@ import shlex
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -18,6 +21,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import patch_if_exists
 from drkit.cluster.kube.client import HttpApi
 from drkit.common.config_location import find_config
 from drkit.common.errors import KubeRefused
@@ -76,6 +80,33 @@ def sql(image: str, pod: CommandPod, postgres: LabPostgres, tmp_path: Path) -> I
         yield partial(run_psql, pod) if image == "postgres" else partial(run_sql, pod, image)
 
 
+@contextmanager
+def marking_pods_ready(cluster: Plane) -> Iterator[None]:
+    """Stand in for a kubelet. The pods stay on no node, so an undo replaces only those that it has held."""
+    ready = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+    ended = threading.Event()
+
+    def mark() -> None:
+        while not ended.wait(0.2):
+            for pod in cluster.objects(PODS):
+                if fields.text(pod, "status", "phase") == "Pending":
+                    patch_if_exists(cluster.api, f"{PODS}/{fields.name(pod)}/status", {"status": ready})
+
+    with ThreadPoolExecutor() as pool:
+        marking = pool.submit(mark)
+        try:
+            yield
+        finally:
+            ended.set()
+        marking.result()
+
+
+@pytest.fixture(autouse=True)
+def _ready_pods(cluster: Plane) -> Iterator[None]:
+    with marking_pods_ready(cluster):
+        yield
+
+
 def deploy(cluster: Plane, image: str, variable: str = "POSTGRES_PASSWORD", *arguments: str) -> None:
     (settings := Path("k3s-w1/etc/rancher/k3s")).mkdir(parents=True, exist_ok=True)
     (settings / "k3s.yaml").write_text(cluster.running.kubeconfig.read_text())
@@ -97,15 +128,14 @@ def deploy(cluster: Plane, image: str, variable: str = "POSTGRES_PASSWORD", *arg
     cluster.kubectl("rollout", "status", "deployment/web")
     cluster.kubectl("scale", "deployment/web", "--replicas=1")
 
-    # No kubelet runs here. The pods are only marked as ready, and are on no node, so an undo restarts none.
-    until(lambda: len(cluster.objects(PODS)) == 2)
-    status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
-    for created in cluster.objects(PODS):
-        cluster.api.patch(f"{PODS}/{fields.name(created)}/status", {"status": status})
+    until(lambda: [fields.text(pod, "status", "phase") for pod in cluster.objects(PODS)] == ["Running", "Running"])
 
 
 def can_client_start(cluster: Plane) -> bool:
-    (client,) = (name for name in map(fields.name, cluster.objects(PODS)) if name.startswith("web-"))
+    client = next((name for name in map(fields.name, cluster.objects(PODS)) if name.startswith("web-")), None)
+    if client is None:  # it is being replaced
+        return False
+
     binding = {"metadata": {"name": client}, "target": {"name": "k3s-w1"}}
 
     try:
@@ -379,7 +409,7 @@ def test_refill_brings_the_generated_password_back(
     sql("truncate note; alter role app password 'generated-again'")
     pod.env["POSTGRES_PASSWORD"] = "generated-again"
 
-    with plane() as rebuilt:
+    with plane() as rebuilt, marking_pods_ready(rebuilt):
         status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
         rebuilt.api.create("/api/v1/nodes", {"metadata": {"name": "k3s-w1"}, "status": status})
         set_secret(rebuilt, "db", password="generated-again")
