@@ -357,6 +357,9 @@ def _offer_states_before(history: SourceHistory, changes: Sequence[HistoryChange
             continue
 
         time = _time_to_offer(history, windows[0].reached_time(change.ended))
+        if time is None:
+            continue
+
         options = _at_option(time)
         if changes[0].ended < time:  # that state follows an earlier change, so it would be refused too
             options += " --allow-data-loss"
@@ -368,14 +371,13 @@ def _refuse_shortfall(
     history: SourceHistory, at: datetime | None, reached: datetime | None, chosen_dump: DumpChoice | None
 ) -> DrkitError:
     """Return the loss for a time that is not reached. Its hint offers the nearest states before and after it."""
-    if reached is None:
-        earlier = "to continue without its WAL, add --allow-data-loss"
-    elif chosen_dump:
+    if reached and chosen_dump:
         option = f"--point {chosen_dump.point}"
         earlier = f"for its dump of {format_timestamp(reached)}: {option}, or add --allow-data-loss"
+    elif reached and (offered := _time_to_offer(history, reached)):
+        earlier = f"for the last state before that: {_at_option(offered)}, or add --allow-data-loss"
     else:
-        option = _at_option(_time_to_offer(history, reached))
-        earlier = f"for the last state before that: {option}, or add --allow-data-loss"
+        earlier = "to continue without its WAL, add --allow-data-loss"
     choices = [earlier]
 
     later_starts = [window.start for window in history.windows if at is not None and window.start > at]
@@ -424,13 +426,13 @@ def _describe_discarded(history: SourceHistory, window: RecoveryWindow, reached:
             )
 
 
-def _time_to_offer(history: SourceHistory, time: datetime) -> datetime:
-    """Return a time, or the database's last one if it had been dropped by then. An offer must not be refused again."""
+def _time_to_offer(history: SourceHistory, time: datetime) -> datetime | None:
+    """Return a time, or the database's last one before it, or None if it has none. An offer must not be refused."""
     if _may_exist_at(history, time):
         return time
 
     database = history.database_of(history.source, time)
-    return last_existence(history, database, time) or time
+    return last_existence(history, database, time)
 
 
 def _may_exist_at(history: SourceHistory, time: datetime) -> bool:

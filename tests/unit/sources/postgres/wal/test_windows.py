@@ -140,14 +140,15 @@ def test_a_dump_is_taken_without_asking_only_if_nothing_is_better(
 
 
 @pytest.mark.parametrize(("database", "is_offered"), [("shop", True), ("blog", False)])
-def test_a_later_state_is_offered_only_if_it_has_the_database(database: str, is_offered: bool) -> None:
-    later = mark(3, databases={database: 16384})
-    backup = BaseBackup(vault="databases", archive="", start=later, end=later)
-    records = [batch(3).replace(marks=(later,)), record("base", 3, base=backup)]
+@pytest.mark.parametrize("requested_day", [1, 5])
+def test_a_state_is_offered_only_if_it_has_the_database(requested_day: int, database: str, is_offered: bool) -> None:
+    archived = mark(3, databases={database: 16384})
+    backup = BaseBackup(vault="databases", archive="", start=archived, end=archived)
+    records = [batch(3).replace(marks=(archived,)), record("base", 3, base=backup)]
     history = read_history(WalListing(records=records), "database/shop")
 
-    (loss,) = choose_recovery(history, CONFIG, mark(1).time).losses
-    assert ("for the first state after that" in loss.hint) == is_offered
+    shortfall, *_ = choose_recovery(history, CONFIG, mark(requested_day).time).losses
+    assert ("--at" in shortfall.hint) == is_offered
 
 
 def test_the_archiver_keeps_only_the_records_of_its_spool() -> None:
