@@ -274,8 +274,11 @@ def await_drills(world: World, machine: AdminMachine) -> None:
     machine.type("drkit schedule once verify")
     make_due(world, "drills")
 
-    for name in ("drills", "drills-away"):
-        await_job(world, name)
+    await_job(world, "drills")
+    second_job = world.kubectl("-n", "drkit", "get", "jobs", _selecting("drills-away"), "-o", "name")
+    assert second_job, logs(world, "drills")
+    await_job(world, "drills-away")
+
     nodes = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod["spec"]["nodeName"] for pod in pods(world)}
     assert nodes.pop("drills-away").startswith("agent-")
     assert set(nodes.values()) == {"server-1"}
