@@ -205,7 +205,7 @@ def evict(world: World, pod: Any) -> None:
 
 def archive_the_wal(world: World, machine: AdminMachine) -> None:
     """Turn on WAL archiving, and let a CronJob make the last dump."""
-    now = f"{datetime.now(world.time_zone):%-M %-H} * * *"
+    now = this_minute(world)
     archived = {"cnpg": "postgres/main-db", "continuous": True}
     edit(machine, {("vaults", "databases", "schedule"): now, ("databases",): [archived]})
     upgrade(machine)
@@ -224,7 +224,7 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
             f".config/drkit/chaos/{name}.yaml", json.dumps(scenario | {"steady": {"for": 5}, "expect": []}).encode()
         )
 
-    now = f"{datetime.now(world.time_zone):%-M %-H} * * *"
+    now = this_minute(world)
     drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
     drills["address"] = world.lab["load_balancer"]["address"]
     changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
@@ -232,13 +232,18 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
     changes[("databases",)] = [{"cnpg": "postgres/main-db", "continuous": True}]
     changes[("patches",)] = [_PATCH]
     changes[("health",)] = [{"url": f"http://docfast.{world.topology.zone}/health"}]
-    changes[("schedule",)] = {"harden": "* * * * *", "prune": now, "verify_deep": now, "drills": now}
+    changes |= {("schedule", job): now for job in ("prune", "verify_deep", "drills")}
+    changes["schedule", "harden"] = "* * * * *"
 
     edit(machine, changes)
     upgrade(machine)
     world.inbox.sent.clear()
     for name in JOBS:
         make_due(world, name)
+
+
+def this_minute(world: World) -> str:
+    return f"{datetime.now(world.time_zone):%-M %-H} * * *"
 
 
 def make_due(world: World, name: str) -> None:
@@ -272,6 +277,10 @@ def lose_a_patch(world: World) -> None:
 def await_drills(world: World, machine: AdminMachine) -> None:
     # A drill needs a verified backup of the new volume, and the jobs have run in the order in which their pods started.
     machine.type("drkit schedule once verify")
+
+    # Unlike the other jobs, drills catch up for only ten minutes, which the steps before may have taken.
+    schedule = json.dumps({"spec": {"schedule": this_minute(world)}})
+    world.kubectl("-n", "drkit", "patch", "cronjob/drkit-drills", "-p", schedule)
     make_due(world, "drills")
 
     await_job(world, "drills")
