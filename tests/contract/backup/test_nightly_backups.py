@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.common import progress
 from drkit.config.model import Config
 from drkit.config.sections import Secret, VaultConfig
 from drkit.vault.points import catalog
@@ -37,6 +38,10 @@ def disk_usage(state: Path) -> tuple[int, int]:
 
 def live_objects() -> int:
     """Count Python's allocations. Unlike resident memory, the count shows a leak of a few objects a night."""
+    # The buffer of the diagnostic log has a limit, but would take more nights to reach it.
+    assert progress._recent_messages.maxlen
+    progress._recent_messages.clear()
+
     gc.collect()
     return sys.getallocatedblocks()
 
