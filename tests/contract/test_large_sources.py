@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from drkit.common.progress import PlainReporter
+from drkit.config.loader import update_config
 from drkit.restore import live_changes
 from drkit.restore.extract_files import extract
 from drkit.restore.run import restore
@@ -21,6 +22,8 @@ from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, NAMESPACES
+from tests.support.kube.command_pod import PODS
+from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import PASSPHRASE
 from tests.support.sizes import beyond_buffers, beyond_output_limits, incompressible
 from tests.support.source_contents import WITHOUT_BULK, LiveContent, content_of
@@ -36,6 +39,7 @@ def world(
     with every_kind(tmp_path, postgres, live, live) as created:
         monkeypatch.setenv("UNUSED", PASSPHRASE)
         monkeypatch.setattr(live_changes, "start_discovery", lambda _: created.discovery)
+        update_config(created.site.file, {("cluster", "kubeconfig"): str(kubeconfig(tmp_path, created.pod.memory.url))})
         created.site = open_site(created.site.file)
 
         api = created.pod.memory
@@ -46,6 +50,9 @@ def world(
         api.add(DEPLOYMENTS, {"metadata": metadata, "spec": {"replicas": 1}, "status": status})
         (node,) = api.objects[NODES.path]
         node["status"] = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
+        for pod in api.objects[PODS.path]:
+            pod["metadata"].setdefault("uid", pod["metadata"]["name"])
+
         yield created
 
     with postgres.dsn("postgres").connect() as admin:

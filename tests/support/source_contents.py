@@ -108,7 +108,7 @@ def _in_config_maps(world: EveryKind) -> LiveContent:
     def write(content: bytes) -> None:
         api.objects[NAMESPACES.path] = []
         api.objects[CONFIG_MAPS.path] = []
-        api.add(NAMESPACES, {"metadata": {"name": "bulk"}})
+        api.add(NAMESPACES, {"metadata": {"name": "bulk", "creationTimestamp": "2020-01-01T00:00:00Z"}})
         for start, data in _rows(content):
             metadata = {"namespace": "bulk", "name": f"part-{start:010}"}
             api.add(CONFIG_MAPS, {"metadata": metadata, "binaryData": {"part": base64.b64encode(data).decode()}})
