@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import FrameType
 
 from drkit.common.errors import DrkitError, Interrupted
 
@@ -54,8 +55,7 @@ def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
     _reporters.append(report)
 
     try:
-        with unwrapping_interrupts():
-            yield
+        yield
     except DrkitError as error:
         # The watchdog has stopped the cleanup's programs and connections, so their errors only follow from the signal.
         if _overdue.is_set() and not isinstance(error, Interrupted):
@@ -63,20 +63,6 @@ def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
         raise
     finally:
         _reporters.remove(report)
-
-
-@contextmanager
-def unwrapping_interrupts() -> Iterator[None]:
-    """Raise ``KeyboardInterrupt`` also for a signal that arrives while an import creates a class.
-
-    Python 3.11 wraps every exception of ``__set_name__`` in a ``RuntimeError``.
-    """
-    try:
-        yield
-    except RuntimeError as error:
-        if isinstance(error.__cause__, KeyboardInterrupt):
-            raise KeyboardInterrupt from error
-        raise
 
 
 @contextmanager
@@ -90,14 +76,19 @@ def reverting() -> Iterator[None]:
         _reverts.discard(token)
 
 
-def _set_handler(handler: Callable[[int, object], None]) -> None:
+def _set_handler(handler: Callable[[int, FrameType | None], None]) -> None:
     for number in _SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # an ignored signal, as under nohup, stays ignored
             signal.signal(number, handler)
 
 
-def _interrupt(*_: object) -> None:
+def _interrupt(number: int, frame: FrameType | None) -> None:
     """Handle the first signal, in the main thread."""
+    # Python 3.11 would wrap the exception in a RuntimeError, so the signal is sent again a moment later.
+    if _is_creating_a_class(frame):
+        threading.Thread(target=_wake_main_thread, args=(number,), daemon=True).start()
+        return
+
     # A second signal must not interrupt the cleanup. The handler is not SIG_IGN, which child processes would inherit.
     _set_handler(lambda *_: None)
 
@@ -107,6 +98,15 @@ def _interrupt(*_: object) -> None:
         sys.modules["drkit.common.process"].note_interrupt()
 
     raise KeyboardInterrupt
+
+
+def _is_creating_a_class(frame: FrameType | None) -> bool:
+    while frame is not None:
+        if frame.f_code.co_name == "__set_name__":
+            return True
+        frame = frame.f_back
+
+    return False
 
 
 def _watch(wakeup_fd: int) -> None:

@@ -13,7 +13,6 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
-from drkit.common.shutdown import unwrapping_interrupts
 from drkit.config.model import Config
 from drkit.interfaces.continuous_archive import archive_until
 from drkit.service.in_cluster.away_drills import release_if_abandoned
@@ -44,9 +43,8 @@ def run_service_pod(file: Path, log: Log) -> None:
     Nothing is reloaded: the pod is replaced when its configuration or its Secrets change.
     """
     try:
-        with unwrapping_interrupts():
-            config = wait_for_adoption(file, log)
-            _serve(config, file, log)
+        config = wait_for_adoption(file, log)
+        _serve(config, file, log)
     except KeyboardInterrupt:
         process.clear_interrupt()
         log.emit(LogLevel.INFO, "stopped")

@@ -19,7 +19,6 @@ from drkit.common.clock import SystemClock
 from drkit.common.config_location import find_config
 from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
-from drkit.common.shutdown import unwrapping_interrupts
 from drkit.config.loader import read_config_text
 from drkit.config.model import Config
 from drkit.recovery.key import read_record
@@ -75,7 +74,6 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
                 log.emit(LogLevel.WARNING, UNSCHEDULED_WARNING.format(vault))
 
             with (
-                unwrapping_interrupts(),
                 current.daemon.running(),
                 sending_heartbeats(current.config, current.context),
                 _archiving_if_configured(current, log),

@@ -12,11 +12,11 @@ class SignalingField:
         signal.raise_signal(signal.SIGTERM)
 
 
+def create_a_class_and_wait() -> None:
+    type("Imported", (), {"field": SignalingField()})
+    signal.pause()
+
+
 def test_signal_while_a_class_is_created_stays_an_interrupt() -> None:
-    with pytest.raises(KeyboardInterrupt), interruptible(print):
-        type("Imported", (), {"field": SignalingField()})
-
-
-def test_other_errors_are_no_interrupt() -> None:
-    with pytest.raises(RuntimeError), interruptible(print):
-        raise RuntimeError
+    with interruptible(print), pytest.raises(KeyboardInterrupt):
+        create_a_class_and_wait()
