@@ -23,7 +23,7 @@ from tests.support.guide_reader import fill_in
 from tests.support.hetzner.old_cluster import power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import SPARES, workload_images
-from tests.support.lab.recovery_login import authorize_recovery_login
+from tests.support.lab.recovery_login import authorize_recovery_login_in_lab
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.recovery_key import take_recovery_key
 from tests.support.runbooks import pages
@@ -140,7 +140,7 @@ def test_points_are_recovered_with_the_key_after_losing_the_drkit_machine(runboo
     original = runbook_lab.config.read_text()
     create = "drkit keys rotate recovery-key"
     assert "refused the login" in finish(runbook_lab.shell(create)).err
-    authorize_recovery_login(runbook_lab.lab["name"], runbook_lab.config)
+    authorize_recovery_login_in_lab(runbook_lab.lab["name"], runbook_lab.config)
     assert finish(runbook_lab.shell(create)).status == 0
 
     key = take_recovery_key(runbook_lab.config.parent, runbook_lab.directory)

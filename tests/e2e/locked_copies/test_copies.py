@@ -31,8 +31,9 @@ from tests.support.clocks import ManualClock
 from tests.support.copied_site import add_copy
 from tests.support.every_kind import every_kind
 from tests.support.guide_reader import fill_in
+from tests.support.hollow.admin import drkit
 from tests.support.postgres.archived_server import Shop, shop
-from tests.support.recovery_key import create_recovery_key
+from tests.support.recovery_key import CREATE_KEY, create_recovery_key
 from tests.support.runbooks import guide
 from tests.support.s3_servers import S3Bucket, S3Server, garage, seaweedfs
 from tests.support.site import PASSPHRASE, Site, finish
@@ -167,16 +168,22 @@ def test_a_volume_continues_after_interruptions_and_comes_back_with_its_metadata
         expected = snapshot(volume.root)
         digest = (volume.root / "large").read_bytes()
         volume.back_up()
+        drkit(*CREATE_KEY, "--config", str(volume.site.file))
+        indexes = bucket.versions("/index/")
+        pieces = bucket.versions("/data/")
 
         proxy.cut_after(PIECE_BYTES + PIECE_BYTES // 4)
         first = copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter()).copies["offsite"]
-        assert first.items == []
-        assert any(error.transient for error in first.errors), first.errors
-        stored = bucket.versions("/data/")
+        assert [item.subject for item in first.items] == ["configuration"]
+        assert first.errors[0].transient
+        stored = [version for version in bucket.versions("/data/") if version not in pieces]
         assert stored
-        assert bucket.versions("/index/") == []
+        assert bucket.versions("/index/") == indexes
+
         proxy.heal()
-        (item,) = copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter()).copies["offsite"].items
+        second = copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter()).copies["offsite"]
+        assert second.errors == []
+        (item,) = (item for item in second.items if item.sent)
         assert item.sent < 2 * PIECE_BYTES - sum(version["Size"] for version in stored) + 1_000_000
         assert len(bucket.versions("/data/")) == len({version["Key"] for version in bucket.versions("/data/")})
 

@@ -132,10 +132,14 @@ def deploy(cluster: Plane, image: str, variable: str = "POSTGRES_PASSWORD", *arg
 
 
 def can_client_start(cluster: Plane) -> bool:
-    client = next((name for name in map(fields.name, cluster.objects(PODS)) if name.startswith("web-")), None)
-    if client is None:  # it is being replaced
-        return False
+    clients: list[str] = []
 
+    def has_one_client() -> bool:  # while the pod is replaced, there are none or two
+        clients[:] = [name for name in map(fields.name, cluster.objects(PODS)) if name.startswith("web-")]
+        return len(clients) == 1
+
+    until(has_one_client)
+    (client,) = clients
     binding = {"metadata": {"name": client}, "target": {"name": "k3s-w1"}}
 
     try:

@@ -17,7 +17,7 @@ from tests.support.http_sink import sink
 from tests.support.lab.cluster_queries import cluster_status, list_objects, psql
 from tests.support.lab.drill_runner import EXCEEDED, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
-from tests.support.lab.recovery_login import authorize_recovery_login
+from tests.support.lab.recovery_login import authorize_recovery_login_in_lab
 from tests.support.recovery_key import CREATE_KEY, take_recovery_key
 from tests.support.site import DRKIT
 
@@ -69,7 +69,7 @@ class Owner:
         self.run("accept", "risk/external-schedule", "risk/deletable")
         self.run("verify", "--deep")
         self.run(*CREATE_KEY, expect=10)
-        authorize_recovery_login(self.lab["name"], self.config)
+        authorize_recovery_login_in_lab(self.lab["name"], self.config)
         self.run(*CREATE_KEY)
         take_recovery_key(self.config.parent, self.config.parent)
 

@@ -9,7 +9,7 @@ from drkit_lab.storage_box_server import BACKUP_ACCOUNT
 from drkit_lab.topology import docker_name
 
 
-def authorize_recovery_login(lab: str, config: Path) -> None:
+def authorize_recovery_login_in_lab(lab: str, config: Path) -> None:
     """Follow the hint of a ``drkit keys rotate recovery-key`` whose login was refused."""
     append = [
         "docker",
