@@ -168,6 +168,10 @@ def test_given_up_databases_come_back_with_the_printed_commands(
         assert lost_cluster.items("validatingadmissionpolicies") == []
         assert_handed_over(lost_cluster)
 
+        # The backup that followed the rebuild is missing these databases, and the next restore starts from the newest.
+        backup = lost_cluster.site.run("backup", "--json").json()
+        assert set(sources) <= {source["name"] for source in backup["point"]["sources"]}
+
 
 def assert_second_restore_is_refused(lost_cluster: LostCluster, first: subprocess.Popen[str]) -> None:
     until(lambda: lost_cluster.has_started(f"files {SPARES[0]}") or first.poll() is not None, 600, 0.05)
