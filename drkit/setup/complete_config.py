@@ -33,7 +33,7 @@ from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, ClusterConfig, Sec
 from drkit.providers.dns_zones import open_zones
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.tokens import probe_token
-from drkit.recovery.key import read_record
+from drkit.recovery.key import draft_file, read_record
 from drkit.service.monitor.channels import AppriseServices, register_url_secrets
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.accepted_risks import record_acceptance
@@ -49,10 +49,11 @@ from drkit.setup.discover import (
     TOKEN_VARIABLE,
 )
 from drkit.setup.hetzner_project import match_project
-from drkit.setup.vault_keys import has_generated_key, make_vault_keys, vault_login
+from drkit.setup.vault_keys import discard_vault_keys, has_generated_key, make_vault_keys, vault_login
 from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
 from drkit.traffic.moves import TrafficPlan
 from drkit.vault.points.archive_names import slug
+from drkit.vault.ssh_commands import remote_path
 
 _log = logging.getLogger(__name__)
 
@@ -126,6 +127,13 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
 
         changes["vaults", name, "url"] = urls[name]
         changes["vaults", name, "ssh"] = vault_login(name) if location.startswith("ssh://") else None
+
+    # sshd uses the first line that has a key, so an uploaded key stays restricted to its directory.
+    for name, old in old_vaults.items():
+        may_be_uploaded = has_no_backup and not old.url.startswith(PLACEHOLDER_VAULT_URL)
+        if may_be_uploaded and remote_path(old.url) != remote_path(urls[name]):
+            discard_vault_keys(file.parent, name, old)
+            draft_file(file).unlink(missing_ok=True)  # the user sees the recovery key only after the first backup
 
     if old_vaults:
         make_vault_keys(file.parent, location, list(urls))

@@ -14,7 +14,7 @@ from functools import partial
 
 from drkit.cluster.nodes.owner_keys import offering_owner_keys
 from drkit.common import process
-from drkit.common.errors import UsageError, VaultUnreachable
+from drkit.common.errors import DrkitError, UsageError, VaultUnreachable
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.config.loader import load_config
@@ -180,6 +180,10 @@ def _connect_or_ask_again(request: InitRequest, dialog: Dialog) -> None:
             if not (dialog.interactive and location):
                 raise
             dialog.reject(error.message, error.hint)
+        except DrkitError as error:
+            if not error.hint and find_unused_location(file):
+                error.hint = "to choose another place: drkit init --vault ssh://USER@HOST:PORT/./DIR"
+            raise
         else:
             return
 

@@ -24,6 +24,7 @@ from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
 from drkit.vault.fill_level import df_command
 from drkit.vault.reserve import reserve_url
 from drkit.vault.ssh_commands import is_storage_box, remote_path
+from drkit.vault.ssh_multiplexer import shared_connection
 
 _PRUNE_KEY_FILE = "{vault}.prune-key"
 _SPACE_KEY_FILE = "vaults.space-key"
@@ -71,6 +72,14 @@ def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Pa
     authorized_keys = directory / AUTHORIZED_KEYS_FILE
     state.write_durably(authorized_keys, "".join(lines))
     return is_new | {authorized_keys: True}
+
+
+def discard_vault_keys(directory: Path, name: str, vault: VaultConfig) -> None:
+    """Delete the keys that ``make_vault_keys`` has created for a vault, and close the connection that uses one."""
+    shared_connection(vault.url, vault.ssh).close()
+
+    for key in _needed_keys(vault.url.removesuffix(name), [name]):
+        (directory / key.file_name).unlink(missing_ok=True)
 
 
 def _needed_keys(parent_url: str, vaults: Sequence[str]) -> Iterator[_VaultKey]:

@@ -103,6 +103,26 @@ def test_mistyped_address_is_corrected_until_it_has_a_backup(site: Site, small_d
     assert "already uses" in site.run("init", "--vault", mistyped, expect=2).err
 
 
+@pytest.mark.hours
+def test_directory_is_corrected_after_its_keys_were_uploaded(site: Site, small_database: str, tmp_path: Path) -> None:
+    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
+
+    with run_storage_box(tmp_path) as box:
+        (box.storage / "a-file").touch()
+        account = f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}"
+        fingerprint = subprocess.check_output(["ssh-keygen", "-lf", box.known_hosts], text=True).split()[1]
+        init = ("init", "--database=shop", f"--trust-host-key={fingerprint}", "--upload-keys")
+        site.wrapper = ("ssh-agent", "sh", "-ec", f'ssh-add {box.full_key}; exec "$@"', "sh")
+
+        refused = site.run(*init, f"--vault={account}/./a-file/k3s", expect=1)
+        assert "drkit init --vault" in refused.err
+        assert "a-file/k3s" in (box.storage / ".ssh/authorized_keys").read_text()
+
+        corrected = site.run(*init, f"--vault={account}/./k3s")
+
+    assert "the backup was restored in a test" in corrected.out
+
+
 @pytest.mark.parametrize(("rows", "part"), [(10, "small-sources-1"), (300_000, "database-shop")])
 def test_dump_is_extracted_with_borg_alone(site: Site, database: Callable[..., str], rows: int, part: str) -> None:
     source = database(f"create table notes as select md5(i::text) from generate_series(1, {rows}) i")
