@@ -122,6 +122,16 @@ def is_all_left_to_dumps(volume: SourceEntry, left_out: Collection[str]) -> bool
     return details.has_only_dumped and dumped.issubset(left_out)
 
 
+def is_replaced_by_dumps(draft: PlanDraft, volume: SourceEntry) -> bool:
+    """Return whether a volume held nothing but databases whose dumps are restored."""
+    if not volume.ok:  # its contents are unknown
+        return False
+
+    details = VolumeDetails.of(volume)
+    has_every_dump = bool(details.dumps) and all(_selected_parts(draft, dump) for dump in details.dumps)
+    return details.has_only_dumped and has_every_dump
+
+
 def _selected_parts(draft: PlanDraft, dump: str) -> list[SourceEntry]:
     """Return the requested sources of a dump; none if they are only the roles of a PostgreSQL server."""
     parts = [draft.sources[name] for name in draft.selected if is_among(name, parts_of_dump(dump))]

@@ -23,6 +23,7 @@ from drkit.sources.volumes.claims import HOST_PATH_PREFIX
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.dumped_files import (
     is_all_left_to_dumps,
+    is_replaced_by_dumps,
     keep_existing_data,
     paths_left_to_dumps,
     prefer_files_where_better,
@@ -245,7 +246,7 @@ def _warn_of_empty_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:
 
 
 def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str]]]:
-    """Yield each claim that no source covers or whose source always failed, with the workloads that use it."""
+    """Yield each claim that no source covers or whose backup is missing, with the workloads that use it."""
     if draft.cluster_backup is None:
         return
 
@@ -255,11 +256,14 @@ def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str
     for source in draft.cluster_backup.sources:
         if source.kind not in {"volumes", "command"} or source.name in draft.sources:
             continue
+        if source.kind == "volumes" and is_replaced_by_dumps(draft, source):
+            continue
 
         files = fallback_of(source.name, draft.cluster_backup.applications)
         has_fallback = bool(files) and all(name in draft.sources for name in files)
         if not has_fallback:
-            yield _subject_of(source), ["a workload whose backup never succeeded"]
+            reason = "is not available" if source.stored else "never succeeded"
+            yield _subject_of(source), [f"a workload whose backup {reason}"]
 
 
 def _subject_of(source: SourceEntry) -> Ref:
