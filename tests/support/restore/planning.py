@@ -56,6 +56,8 @@ class BackupContents:
     points: Mapping[str, str]
     topology: Mapping[str, Any]
     volumes: tuple[UncoveredVolume, ...] = ()
+    lost: tuple[SourceEntry, ...] = ()
+    """The sources that the recovery point lists, but that no vault has."""
 
 
 def make_backup(
@@ -96,7 +98,7 @@ def plan_restore(
     )
     if mode.is_rebuild:
         draft.topology = as_topology(backup.topology)
-        draft.cluster_backup = descriptor(NOON, []).replace(volumes=backup.volumes)
+        draft.cluster_backup = descriptor(NOON, list(backup.lost)).replace(volumes=backup.volumes)
 
     plan = complete_draft(draft)
     return plan.replace(sources=tuple(PlannedSource(name, "", 0, 0) for name in dict.fromkeys(draft.used_sources)))

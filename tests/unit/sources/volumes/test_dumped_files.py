@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -20,15 +21,14 @@ DUMP = "command/shop/db"
 VOLUME = "volumes/shop/data"
 YESTERDAY = "20260228T030000Z-abc123"
 TODAY = "20260301T030000Z-abc123"
+DUMP_ENTRY = source(DUMP, details={"entry": {"workload": "shop/db", "preset": "mariadb"}, "claims": ["data"]})
 
 
 def plan(dump_point: str | None = TODAY, take: tuple[tuple[str, str], ...] = (), **volume: Any) -> RestorePlan:
     details = {"dumps": {DUMP: ["mysql"]}, "has_only_dumped": True, **volume}
     sources = [*reference_sources(), source(VOLUME, details=details)]
     if dump_point:
-        sources.append(
-            source(DUMP, details={"entry": {"workload": "shop/db", "preset": "mariadb"}, "claims": ["data"]})
-        )
+        sources.append(DUMP_ENTRY)
 
     return resolve_restore(make_backup(sources, points={"command": dump_point or ""}), take=take)
 
@@ -48,6 +48,21 @@ def test_dump_takes_the_place_of_its_files() -> None:
     assert f"the database in {VOLUME} is restored from {DUMP}, not from its files" in messages_of(
         restore.findings, PlanCode.NOTE
     )
+
+
+@pytest.mark.parametrize(
+    ("has_dump", "has_only_dumped", "is_loss"), [(True, True, False), (True, False, True), (False, True, True)]
+)
+def test_lost_files_are_no_loss_if_the_dump_has_all_their_data(
+    has_dump: bool, has_only_dumped: bool, is_loss: bool
+) -> None:
+    volume = source(VOLUME, details={"dumps": {DUMP: ["mysql"]}, "has_only_dumped": has_only_dumped})
+    dumps = [DUMP_ENTRY] if has_dump else []
+    backup = replace(make_backup([*reference_sources(), *dumps]), lost=(volume,))
+
+    losses = messages_of(resolve_restore(backup).findings, PlanCode.LOSS)
+
+    assert any("shop/data" in loss for loss in losses) == is_loss
 
 
 def test_other_files_of_the_volume_are_loaded_before_the_dump() -> None:
