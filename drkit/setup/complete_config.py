@@ -110,6 +110,8 @@ def find_unused_location(file: Path) -> str:
 def relocate_vaults(file: Path, location: str) -> Iterator[str]:
     """Send future backups to ``location`` instead of this machine's disk or an unused address. Yield the changes.
 
+    The SSH keys of an unused address are replaced if its directory changes.
+
     Raises:
         UsageError: a vault may have backups at another remote address.
     """

@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from drkit.common.shutdown import interruptible
+from tests.support.waiting import until
 
 
 class SignalingField:
@@ -14,7 +15,7 @@ class SignalingField:
 
 def create_a_class_and_wait() -> None:
     type("Imported", (), {"field": SignalingField()})
-    signal.pause()
+    until(lambda: False)
 
 
 def test_signal_while_a_class_is_created_stays_an_interrupt() -> None:
