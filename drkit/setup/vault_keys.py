@@ -78,8 +78,9 @@ def discard_vault_keys(directory: Path, name: str, vault: VaultConfig) -> None:
     """Delete the keys that ``make_vault_keys`` has created for a vault, and close the connection that uses one."""
     shared_connection(vault.url, vault.ssh).close()
 
-    for key in _needed_keys(vault.url.removesuffix(name), [name]):
-        (directory / key.file_name).unlink(missing_ok=True)
+    login = vault_login(name)
+    for key in ("key", "prune_key", "space_key"):
+        (directory / login[key]).unlink(missing_ok=True)
 
 
 def _needed_keys(parent_url: str, vaults: Sequence[str]) -> Iterator[_VaultKey]:

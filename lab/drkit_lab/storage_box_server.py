@@ -71,6 +71,12 @@ class BorgServer:
         user = pwd.getpwuid(os.geteuid()).pw_name
         return f"ssh://{user}@127.0.0.1:{port or self.port}{self.storage}/{repository}"
 
+    def fingerprint(self) -> str:
+        """Return the fingerprint of the current host key as OpenSSH prints it: ``SHA256:…``."""
+        listed = subprocess.check_output(["ssh-keygen", "-lf", self.directory / "host_key.pub"], text=True)
+        _bits, fingerprint, *_ = listed.split()
+        return fingerprint
+
     def replace_host_key(self) -> None:
         """Change the host key but not known_hosts, to simulate a man-in-the-middle attack."""
         for file in self.directory.glob("host_key*"):

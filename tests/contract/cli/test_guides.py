@@ -63,7 +63,7 @@ def test_backups_move_to_a_storage_box_as_its_guide_says(site: Site, small_datab
 
     with run_storage_box(tmp_path) as box:
         account = f"{getpass.getuser()}@127.0.0.1:{box.port}"
-        fingerprint = subprocess.check_output(["ssh-keygen", "-lf", box.known_hosts], text=True).split()[1]
+        fingerprint = box.fingerprint()
         assert fingerprint in site.run("init", "--vault", f"ssh://{account}/./k3s", expect=10).err
         checks = site.run("check", "--json", expect=10).json()["checks"]
         assert [check["subject"] for check in checks if "host key" in check["message"].lower()] == ["vault databases"]
@@ -110,7 +110,7 @@ def test_directory_is_corrected_after_its_keys_were_uploaded(site: Site, small_d
     with run_storage_box(tmp_path) as box:
         (box.storage / "a-file").touch()
         account = f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}"
-        fingerprint = subprocess.check_output(["ssh-keygen", "-lf", box.known_hosts], text=True).split()[1]
+        fingerprint = box.fingerprint()
         init = ("init", "--database=shop", f"--trust-host-key={fingerprint}", "--upload-keys")
         site.wrapper = ("ssh-agent", "sh", "-ec", f'ssh-add {box.full_key}; exec "$@"', "sh")
 

@@ -40,9 +40,7 @@ def test_unknown_host_key_is_shown_and_can_be_accepted(
     known_hosts = site.path / "hosts"
     site.write({"shop": small_database}, url=borg_server.url("db"), vault=ssh_options(borg_server, known_hosts))
     result = site.run("backup", expect=10)
-    fingerprint = subprocess.run(
-        ["ssh-keygen", "-lf", str(borg_server.directory / "host_key.pub")], capture_output=True, text=True, check=True
-    ).stdout.split()[1]
+    fingerprint = borg_server.fingerprint()
     assert "unknown" in result.err
     assert f"drkit check --trust-host-key {fingerprint}" in result.err
     site.run("check", "--trust-host-key", "SHA256:" + "A" * 43, expect=10)

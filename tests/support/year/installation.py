@@ -98,11 +98,9 @@ class Installation:
         shutil.copy(self._config.with_name("vault-keys.pub"), self.box.authorized_keys)
         update_config(self._config, {("databases",): self._database_entries(DATABASE)})
 
-        listed = subprocess.check_output(["ssh-keygen", "-lf", self.box.directory / "host_key"], text=True)
-        _bits, fingerprint, *_ = listed.split()
         self.run(
             "init",
-            f"--trust-host-key={fingerprint}",
+            f"--trust-host-key={self.box.fingerprint()}",
             "--spare=192.0.2.9",
             "--no-traffic",
             STORAGE_BOX_TOKEN=self.hetzner.token,
