@@ -146,7 +146,9 @@ def _plan_steps(
         return _plan_table(backups.config, request, selection.requested), selection.requested
 
     available = {choice.source.name: choice for choice in selection.available}
+    listed = {source.name for choice in selection.requested for source in choice.point.sources}
     sources = backups.archives(available.values())
+
     draft = PlanDraft(
         config=backups.config,
         request=request,
@@ -154,6 +156,7 @@ def _plan_steps(
         sources=sources,
         points={name: choice.point.id for name, choice in available.items()},
         selected={choice.source.name for choice in selection.requested} & available.keys(),
+        unavailable=listed - available.keys(),
     )
     if draft.mode.is_rebuild:
         cluster_source = available[rebuilding_kinds()[draft.mode]]

@@ -84,6 +84,8 @@ class PlanDraft:
     """The recovery point id of each source."""
     selected: Collection[str]
     """The names of the requested sources."""
+    unavailable: Collection[str] = ()
+    """The names of the sources that the selected points list, but of which no backup can be restored."""
     topology: ClusterTopology = field(default_factory=ClusterTopology)
     cluster_backup: Descriptor | None = None
     """The recovery point that has the cluster's objects."""
@@ -154,7 +156,7 @@ class PlanDraft:
         self.findings += PlanCode.WARNING.findings(*messages)
 
     def warn_of_loss(self, message: str, hint: str) -> None:
-        """Add a warning that newer data is passed over. A real restore then needs ``--allow-data-loss``."""
+        """Add a warning that data is missing or passed over. A real restore then needs ``--allow-data-loss``."""
         self.warn(message)
         if self.policies.asks_before_loss:
             self.findings += [finding.replace(hint=hint) for finding in PlanCode.LOSS.findings(message)]

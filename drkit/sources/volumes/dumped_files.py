@@ -73,12 +73,21 @@ def _are_files_better(
     if len(volumes) == 1 and not VolumeDetails.of(volumes[0]).dumped_while_running:
         return True
 
-    options = [word for volume in volumes for word in ("--take", f"{volume.name}={draft.points[volume.name]}")]
     draft.warn(
         f"{dump} comes from an older dump, because its newer files may be inconsistent;"
-        f" to use those instead: {shlex.join(options)}"
+        f" to use those instead: {options_to_use_files(draft, dump)}"
     )
     return False
+
+
+def options_to_use_files(draft: PlanDraft, dump: str) -> str:
+    """Return the options that restore a server from its files, not from its dump. Empty if the files have no backup."""
+    options = []
+    for volume in draft.selected_of_kind("volumes"):
+        if dump in VolumeDetails.of(volume).dumps:
+            options += ["--take", f"{volume.name}={draft.points[volume.name]}"]
+
+    return shlex.join(options)
 
 
 def _has_failed_since(draft: PlanDraft, dump: SourceEntry, volume: SourceEntry) -> bool:

@@ -7,6 +7,7 @@ import re
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -68,15 +69,21 @@ class RestoreCli:
         self._file = directory / "drkit.yaml"
         self._file.write_text(CONFIG)
         (directory / "passphrase").write_text("correct horse battery staple\n")
+        self.back_up(sources)
+
+    def back_up(self, sources: Sequence[FakeSource]) -> None:
         config = load_config(self._file)
         volume = UncoveredVolume("docfast", "uploads", "1Gi", "local-path", ("Deployment docfast/web",))
-        assert create_point(
+        result = create_point(
             site_of(config, open_vaults(config)),
             (*sources, exported_objects()),
             SystemClock(),
             PlainReporter(),
             inventory=InventoryReport(uncovered=(volume,)),
-        ).descriptor.complete
+        )
+
+        has_failure = any(source.fails for source in sources)
+        assert result.descriptor.complete != has_failure
 
     def run(self, *arguments: str, command: str = "restore", expect: int = 0) -> Result:
         """Run a command."""
@@ -308,6 +315,29 @@ def test_plan_of_a_copy_names_what_differs_from_the_original(cli: RestoreCli) ->
     isolation, warning = json.loads(result.stdout)["plan"]["warnings"]
     assert "network policy" in isolation
     assert warning.startswith("changed in the copy: Cluster postgres/main-db: ")
+
+
+@pytest.mark.parametrize(
+    "server",
+    [{"instance": {"pod": "db-1", "role": "primary"}}, {"pod_server": {"entry": {"workload": "shop/db"}}}],
+    ids=["CloudNativePG", "without an operator"],
+)
+def test_database_that_was_never_dumped_is_a_loss(
+    server: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    orders = FakeSource("database/shop/db/orders", ("databases",), details=server)
+    others = [*SOURCES, replace(orders, name="database/shop/db/sessions")]
+    with_failure = [*others, replace(orders, fails=True)]
+    cli = RestoreCli(tmp_path, with_failure)
+
+    assert f"{orders.name} has no backup" in str(cli.plan("--to=new-cluster")["refusals"])
+    assert orders.name not in str(cli.plan("--to=new-cluster", "--allow-data-loss")["refusals"])
+
+    cli.back_up([*others, orders])
+    cli.back_up(with_failure)
+
+    assert orders.name not in str(cli.plan("--to=new-cluster")["refusals"])
 
 
 def test_rehearsal_never_writes_to_an_external_datastore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from drkit.common.errors import DrkitError
 from drkit.common.streams import MemoryStream
 
 TOPOLOGY = {
@@ -28,6 +29,7 @@ class FakeSource:
     content: bytes = b"made up"
     details: dict[str, Any] = field(default_factory=dict)
     file_name: str = "file"
+    fails: bool = False
 
     @property
     def kind(self) -> str:
@@ -35,6 +37,9 @@ class FakeSource:
 
     @contextmanager
     def open(self) -> Iterator[MemoryStream]:
+        if self.fails:
+            raise DrkitError(f"cannot read {self.name}")
+
         with MemoryStream(self.content, self.details) as stream:
             yield stream
 

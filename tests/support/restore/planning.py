@@ -96,6 +96,7 @@ def plan_restore(
     draft = PlanDraft(
         config=settings, request=request, mode=mode, sources=backup.sources, points=backup.points, selected=selected
     )
+    draft.unavailable = [entry.name for entry in backup.lost]
     if mode.is_rebuild:
         draft.topology = as_topology(backup.topology)
         draft.cluster_backup = descriptor(NOON, list(backup.lost)).replace(volumes=backup.volumes)

@@ -36,6 +36,7 @@ from drkit.sources.postgres.restore.pod_steps import DropAddedDatabases, StartSe
 from drkit.sources.postgres.restore.survey import survey_databases
 from drkit.sources.postgres.restore.table_step import RestoreTable
 from drkit.sources.postgres.restore.target_database import match_database
+from drkit.sources.volumes.dumped_files import options_to_use_files
 from drkit.sources.volumes.survivors import USE_BACKUP_HINT, OldVolumes, is_recovered_from_wal, wants_newest_data
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -149,6 +150,7 @@ def _plan_cnpg_clusters(draft: PlanDraft) -> None:
             _plan_adoption(draft, cluster, databases)
         else:
             _plan_cnpg_cluster(draft, cluster, databases)
+            _name_missing_databases(draft, cluster)
             _name_barman_archive(draft, cluster, databases)
     if draft.pending.clusters:
         _plan_handover(draft)
@@ -176,6 +178,23 @@ def _plan_adoption(draft: PlanDraft, cluster: Ref, databases: Sequence[SourceEnt
     draft.pending.clusters.append(cluster)
     draft.used_sources.append("manifests")
     draft.add(RestorePhase.OLD_STORAGE_DATA, AdoptVolumes(cluster=cluster, volumes=claims, dumps=dumps))
+
+
+def _name_missing_databases(draft: PlanDraft, server: Ref) -> None:
+    """Report a loss for each database without a dump, if a new cluster gets its server from the other dumps."""
+    is_new_cluster = draft.mode.is_rebuild or draft.request.refill is not None
+    if not is_new_cluster:
+        return
+
+    dump = f"database/{server}"
+    if options := options_to_use_files(draft, dump):
+        hint = f"to restore the whole server from its files instead: {options}"
+    else:
+        hint = "if the old server still runs, back it up first: drkit backup"
+
+    for name in sorted(draft.unavailable):
+        if name.startswith(f"{dump}/"):
+            draft.warn_of_loss(f"{name} has no backup: its server is restored without it", hint)
 
 
 def _name_barman_archive(draft: PlanDraft, cluster: Ref, databases: Sequence[SourceEntry]) -> None:
@@ -237,6 +256,7 @@ def _plan_pod_servers(draft: PlanDraft) -> None:
 
     for workload, databases in servers.items():
         _plan_pod_server(draft, workload, databases)
+        _name_missing_databases(draft, workload)
 
 
 def _plan_pod_server(draft: PlanDraft, original: Ref, databases: Sequence[SourceEntry]) -> None:

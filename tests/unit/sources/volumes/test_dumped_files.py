@@ -11,7 +11,7 @@ import pytest
 from drkit.common.errors import PreflightFailed
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestorePlan
-from drkit.steps.plan_findings import PlanCode, messages_of
+from drkit.steps.plan_findings import PlanCode, messages_of, with_code
 from drkit.vault.points.applications import Application, DataItem, Protection
 from drkit.vault.points.selection import select_point
 from tests.support.builders import NOON, failed, point, source
@@ -63,6 +63,19 @@ def test_lost_files_are_no_loss_if_the_dump_has_all_their_data(
     losses = messages_of(resolve_restore(backup).findings, PlanCode.LOSS)
 
     assert any("shop/data" in loss for loss in losses) == is_loss
+
+
+def test_files_are_offered_if_one_database_of_their_server_has_no_dump() -> None:
+    dumped = source("database/shop/db/sessions", details={"pod_server": {"entry": {"workload": "shop/db"}}})
+    volume = source(VOLUME, details={"dumps": {"database/shop/db": ["pgdata"]}, "has_only_dumped": True})
+    backup = make_backup([*reference_sources(), dumped, volume])
+    backup = replace(backup, volumes=(), lost=(failed("database/shop/db/orders"),))
+
+    (loss,) = with_code(resolve_restore(backup).findings, PlanCode.LOSS)
+    assert loss.hint.endswith(f"--take {VOLUME}={TODAY}")
+
+    from_files = resolve_restore(backup, take=((VOLUME, TODAY),))
+    assert (used(from_files), from_files.losses) == ({VOLUME}, ())
 
 
 def test_other_files_of_the_volume_are_loaded_before_the_dump() -> None:
