@@ -105,6 +105,16 @@ test-all: ## run every test; continues after an interruption, and with RUN=NAME 
 	@$(MAKE) --keep-going test test-slow test-hours PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
 	@rm build/passed/$(RUN)
 
+.PHONY: fuzz replay
+MINUTES ?= 30
+HISTORIES = tools/tmp-in-memory $(PYTHON_ENV)/python -m tests.histories
+
+fuzz: setup ## search generated histories for lost data (MINUTES=30, SEED=NUMBER); needs root
+	@$(HISTORIES) fuzz --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED))
+
+replay: setup ## play a story of `make fuzz` again (STORY=FILE)
+	@$(HISTORIES) replay $(STORY)
+
 .PHONY: coverage
 STAGES ?= test test-slow
 

@@ -86,6 +86,7 @@ nav:
       - Phases of a restore: design/restore.md
       - Isolation of a rehearsal: design/isolation.md
       - Locks and connections: design/sharing.md
+      - Generated histories: design/histories.md
   - Project:
       - Tests and speed: testing.md
       - Drill results: drill-results.md

@@ -16,14 +16,27 @@ from pathlib import Path
 
 from drkit.vault import borg
 from tests.support.namespaces import join_namespace, replace_hosts_file
+from tests.support.waiting import until
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 
 
 def run_forked(
-    argv: list[str], *, cwd: Path, env: dict[str, str], deadline: float, hosts: Path | None = None
+    argv: list[str],
+    *,
+    cwd: Path,
+    env: dict[str, str],
+    deadline: float,
+    hosts: Path | None = None,
+    should_kill: Callable[[str], bool] | None = None,
+    prepare: Callable[[], None] | None = None,
 ) -> tuple[int, str, str]:
-    """Return the command's exit status, standard output and standard error. It has the network of this thread."""
+    """Return the command's exit status, standard output and standard error. It has the network of this thread.
+
+    Args:
+        should_kill: is asked again and again, with the standard error so far. If it agrees, the command gets SIGKILL.
+        prepare: runs in the command's process before the command.
+    """
     _CONTEXT.set_forkserver_preload([__name__, "tests.support.loaded_drkit"])
 
     with tempfile.TemporaryDirectory() as directory:
@@ -34,9 +47,18 @@ def run_forked(
             "thread": threading.get_native_id(),
             "hosts": hosts,
             "derive_key": borg.derive_key,
+            "prepare": prepare,
         }
         child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err), kwargs=inherited)
+        out.touch()
+        err.touch()
+
         child.start()
+        if should_kill:
+            try:
+                until(lambda: not child.is_alive() or should_kill(err.read_text()), deadline, every=0.05)
+            finally:
+                child.kill()
         child.join(deadline)
 
         if child.exitcode is None:
@@ -56,6 +78,7 @@ def _run(
     thread: int,
     hosts: Path | None,
     derive_key: Callable[..., bytes],
+    prepare: Callable[[], None] | None,
 ) -> None:
     from drkit.cli.main import main  # noqa: PLC0415 - only the child needs it
 
@@ -73,6 +96,8 @@ def _run(
     borg.BORG = borg_command
     borg.derive_key = derive_key
     tempfile.tempdir = None
+    if prepare:
+        prepare()
     try:
         main()
     finally:

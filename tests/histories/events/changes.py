@@ -1,0 +1,160 @@
+"""What happens to one application: it writes, and its owner changes it."""
+
+from __future__ import annotations
+
+from tests.histories.applications import LAYOUTS, Application
+from tests.histories.events.registry import Role, event
+from tests.histories.rig.api import Object
+from tests.histories.rig.cluster import SERVER, WORKER
+from tests.histories.rig.kubelet import IMAGE_PREFIX
+from tests.histories.world import World
+
+_DATABASES = (*["none"] * 15, *["sqlite"] * 7, "postgres", "postgres", "mariadb")
+
+
+@event(Role.FIXED, storage=[*LAYOUTS], database=_DATABASES, node=(SERVER, WORKER), busy=("no", "no", "no", "yes"))
+def deploy(world: World, app: Application, *, storage: str, database: str, node: str, busy: str) -> bool:
+    app.storage = storage
+    app.database = database
+    app.node = node if node in world.cluster.nodes else SERVER
+    app.is_busy = busy == "yes"
+
+    if database == "mariadb":
+        world.cluster.install_mariadb()
+    if app.static_directory:
+        (world.cluster.disks[app.node] / app.static_directory.removeprefix("/")).mkdir(parents=True)
+
+    return recreate(world, app)
+
+
+@event(Role.WRITE, weight=5)
+def write(world: World, app: Application) -> bool:
+    """Overwrite a page and add an upload in each directory, and add a row."""
+    has_written = False
+
+    for mount in app.mounts:
+        page = world.new_value(app.name)
+        upload = world.new_value(app.name)
+        name = "page" if mount.target == "/data" else "index"
+
+        script = f"cd {mount.target}; echo {page} >{name}; mkdir -p uploads; echo {upload} >uploads/{upload}"
+        has_written |= world.cluster.run_in_pod(app.name, mount.workload, script)
+
+    return _run_sql(world, app, f"insert into notes values ('{world.new_value(app.name)}')") or has_written
+
+
+@event(Role.WRITE)
+def fill_cache(world: World, app: Application) -> bool:
+    value = world.new_value(app.name)
+    return world.cluster.run_in_pod(app.name, "web", f"mkdir -p /data/cache; echo {value} >/data/cache/{value}")
+
+
+@event(Role.CHANGE, weight=2, what=("page", "uploads", "rows"))
+def erase(world: World, app: Application, *, what: str) -> bool:
+    if what == "rows":
+        return _run_sql(world, app, "delete from notes")
+    return world.cluster.run_in_pod(app.name, "web", f"rm -r /data/{what}")
+
+
+@event(Role.CHANGE)
+def upgrade(world: World, app: Application) -> bool:
+    deployment = world.cluster.api.get(_web(app))
+    if deployment is None:
+        return False
+
+    template = deployment["spec"]["template"]
+    template["spec"]["containers"][0]["image"] = f"{IMAGE_PREFIX}idle:{world.new_value(app.name)}"
+    return _patch(world, _web(app), {"spec": {"template": template}})
+
+
+@event(Role.CHANGE)
+def change_setting(world: World, app: Application) -> bool:
+    path = f"/api/v1/namespaces/{app.name}/configmaps/settings"
+    return _patch(world, path, {"data": {"value": world.new_value(app.name)}})
+
+
+@event(Role.CHANGE, key=("note", "exclude", "exclude", "skip"))
+def annotate(world: World, app: Application, *, key: str) -> bool:
+    annotations = {
+        "note": {"note": world.new_value(app.name)},
+        "exclude": {"drkit.dev/exclude": "cache"},
+        "skip": {"drkit.dev/backup": "skip"},
+    }
+    return _patch(world, f"/api/v1/namespaces/{app.name}", {"metadata": {"annotations": annotations[key]}})
+
+
+@event(Role.CHANGE, workload=("web", "web", "db"))
+def scale(world: World, app: Application, *, workload: str) -> bool:
+    """Scale a workload to zero, or back to one."""
+    path = _web(app) if workload == "web" else f"/apis/apps/v1/namespaces/{app.name}/statefulsets/db"
+    found = world.cluster.api.get(path)
+
+    return found is not None and _patch(world, path, {"spec": {"replicas": 0 if found["spec"]["replicas"] else 1}})
+
+
+@event(Role.CHANGE, weight=8)
+def move(world: World, app: Application) -> bool:
+    """Drain a pod that is not pinned to the other node."""
+    cluster = world.cluster
+    if app.is_pinned or len(cluster.nodes) == 1:
+        return False
+
+    pods = cluster.list(f"/api/v1/namespaces/{app.name}/pods?labelSelector=app=web")
+    nodes = [pod["spec"]["nodeName"] for pod in pods if "nodeName" in pod["spec"]]
+
+    for node in nodes:
+        cluster.kubectl("cordon", node)
+        cluster.kubectl("delete", "pods", f"--namespace={app.name}", "--selector=app=web")
+        cluster.kubectl("rollout", "status", f"--namespace={app.name}", "--timeout=60s", "deployment/web")
+        cluster.kubectl("uncordon", node)
+
+    return bool(nodes)
+
+
+@event(Role.CHANGE, weight=4, what=("namespace", "namespace", "workloads", "claims"))
+def delete(world: World, app: Application, *, what: str) -> bool:
+    """Delete the namespace, its workloads, or its workloads and its claims."""
+    api = world.cluster.api
+    namespace = f"/api/v1/namespaces/{app.name}"
+    if api.get(namespace) is None:
+        return False
+
+    paths = [namespace]
+    if what != "namespace":
+        kinds = ("deployments", "statefulsets", *(("persistentvolumeclaims",) if what == "claims" else ()))
+        paths = [f"{path}/{item['metadata']['name']}" for path, item in app.objects("") if path.endswith(kinds)]
+
+    for path in paths:
+        api.delete(path)
+    return True
+
+
+@event(Role.CHANGE, weight=2)
+def recreate(world: World, app: Application) -> bool:
+    """Create the objects that are missing, as ``kubectl apply`` or Flux does."""
+    api = world.cluster.api
+    created = [api.create(path, item) for path, item in app.objects(world.new_value(app.name))]
+
+    # A released volume accepts no new claim until the owner removes the old one from it.
+    path = f"/api/v1/persistentvolumes/{app.name}"
+    volume = api.get(path)
+    if volume and volume["status"].get("phase") == "Released":
+        api.patch(path, {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}})
+
+    return any(created)
+
+
+def _run_sql(world: World, app: Application, statement: str) -> bool:
+    return app.database != "none" and world.cluster.run_in_pod(app.name, "web", app.sql_script(statement))
+
+
+def _web(app: Application) -> str:
+    return f"/apis/apps/v1/namespaces/{app.name}/deployments/web"
+
+
+def _patch(world: World, path: str, change: Object) -> bool:
+    if world.cluster.api.get(path) is None:
+        return False
+
+    world.cluster.api.patch(path, change)
+    return True

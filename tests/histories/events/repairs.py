@@ -1,0 +1,145 @@
+"""The commands with which the owner takes applications back to a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from tests.histories.applications import Application
+from tests.histories.events.registry import Role, event
+from tests.histories.hints import problem_hints, warning_hints
+from tests.histories.judge.command import Command
+from tests.histories.judge.state import applications_in
+from tests.histories.owner import KillMoment
+from tests.histories.world import World
+
+HINT_CHOICES = ("0", "1", "2")
+
+_ENDINGS = (
+    "done",
+    "done",
+    "follow-warning",
+    "revert",
+    "revert",
+    "kill-at-preview",
+    "kill-when-saved",
+    "kill-while-loading",
+)
+_KILL_MOMENTS = {
+    "kill-at-preview": KillMoment("changes:", 1.5),
+    "kill-when-saved": KillMoment("is saved in point", 0),
+    "kill-while-loading": KillMoment("is saved in point", 2.5),
+}
+_REFUSALS = {2, 14, 15, 16}
+
+
+@event(
+    Role.REPAIR,
+    weight=5,
+    what=("namespace", "namespace", "namespace", "volume", "database", "settings"),
+    added=("delete", "delete", "delete", "keep"),
+    point=("newest", "newest", "newest", "first"),
+    then=_ENDINGS,
+    hint=HINT_CHOICES,
+)
+def undo(world: World, *apps: Application, what: str, added: str, point: str, then: str, hint: str) -> bool:
+    options = ["--keep-added"] if added == "keep" else []
+    if point == "first":
+        options += _first_point(world, apps)
+
+    def arguments(group: Sequence[Application]) -> list[str]:
+        return ["undo", *(name for app in group for name in _names(world, app, what)), *options]
+
+    return _repair(world, [app for app in apps if _names(world, app, what)], arguments, then, hint)
+
+
+@event(Role.REPAIR, max_applications=1, file=("page", "app.db"), then=_ENDINGS, hint=HINT_CHOICES)
+def undo_file(world: World, *apps: Application, file: str, then: str, hint: str) -> bool:
+    with_file = [app for app in apps if file == "page" or app.database == "sqlite"]
+
+    for app in with_file:
+        _repair(world, [app], lambda group: ["undo", f"{group[0].main_volume}:{file}"], then, hint)
+    return bool(with_file)
+
+
+@event(Role.REPAIR, max_applications=3, what=("volume", "database", "namespace"), then=_ENDINGS, hint=HINT_CHOICES)
+def restore_here(world: World, *apps: Application, what: str, then: str, hint: str) -> bool:
+    def arguments(group: Sequence[Application]) -> list[str]:
+        names = [name for app in group for name in _names(world, app, what)]
+        return ["restore", "--to", "here", *(word for name in names for word in ("--only", name))]
+
+    return _repair(world, [app for app in apps if _names(world, app, what)], arguments, then, hint)
+
+
+def _repair(
+    world: World, apps: list[Application], arguments: Callable[[Sequence[Application]], list[str]], then: str, hint: str
+) -> bool:
+    """Run one command for all applications. Those that drkit refuses get a command of their own."""
+    if not apps:
+        return False
+
+    command = world.owner.run(*arguments(apps), kill=_KILL_MOMENTS.get(then))
+
+    _, _, error = command.output.partition("\nerror: ")
+    refused = [app for app in apps if app.name in applications_in(error)]
+    if command.status in _REFUSALS and refused and refused != apps:
+        _repair(world, refused, arguments, then, hint)
+        return _repair(world, [app for app in apps if app not in refused], arguments, then, hint)
+
+    was_killed = command.status < 0
+    if was_killed:
+        command = _continue_after_kill(world, command)
+
+    last = world.owner.follow_hints(command, int(hint))
+    if then == "revert" and last.status == 0 and not was_killed and command.status in {0, *_REFUSALS}:
+        world.owner.revert(last)
+    if then == "follow-warning":
+        for words in warning_hints(last)[:1]:
+            world.owner.run(*words.words)
+
+    return True
+
+
+def _continue_after_kill(world: World, killed: Command) -> Command:
+    """Run the command that the status suggests for the interrupted one, and return the last command."""
+    own_applications = set(applications_in(str(killed.words)))
+
+    for commands in problem_hints(world.owner.run("status")):
+        for words in commands:
+            continues = "--resume" in words or own_applications & set(applications_in(str(words)))
+            if words.restores and continues:
+                return world.owner.run(*words.words, after=killed)
+
+    return killed
+
+
+def _names(world: World, app: Application, what: str) -> list[str]:
+    """Return the names of what the owner wants back; none if the application does not have it."""
+    is_deleted = world.cluster.api.get(f"/api/v1/namespaces/{app.name}") is None
+
+    match "namespace" if is_deleted else what:
+        case "volume":
+            return [app.main_volume]
+        case "database":
+            kind = "database" if app.database == "postgres" else "command"
+            return [f"{kind}/{app.name}/db"] if app.has_server else []
+        case "settings":
+            return [f"{app.name}/configmap/settings"]
+        case _:
+            return [app.name, *_retained_volumes(world, app)]
+
+
+def _retained_volumes(world: World, app: Application) -> list[str]:
+    """Return the volumes that have outlived their claim. The guide says to name these too."""
+    volumes = world.cluster.list("/api/v1/persistentvolumes")
+    own = [volume for volume in volumes if volume["spec"]["claimRef"]["namespace"] == app.name]
+    is_claim_deleted = all(volume["status"]["phase"] == "Released" for volume in own)
+
+    return [f"manifests/-/PersistentVolume/{volume['metadata']['name']}" for volume in own if is_claim_deleted]
+
+
+def _first_point(world: World, apps: Sequence[Application]) -> list[str]:
+    for point, state in world.owner.judge.backups.items():
+        if all(state.objects_of(app.name) for app in apps):
+            return ["--point", point]
+
+    return []

@@ -1,0 +1,86 @@
+"""A stand-in for k3s's local-path provisioner. It works on the nodes' disks directly, and starts no helper pod.
+
+As the real one, it takes the reclaim policy from the storage class. Under ``Delete``, it removes the directory of a
+volume as soon as its claim is gone.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from drkit_lab.k3s.standin.api_clients import NodeApiClient
+from tests.histories.rig.api import Object
+from tests.support.hollow.node_agent import STORAGE
+
+PROVISIONER = "rancher.io/local-path"
+HOSTNAME_LABEL = "kubernetes.io/hostname"
+
+_PROVISIONED_BY = "pv.kubernetes.io/provisioned-by"
+
+
+def provision(api: NodeApiClient, disks: Mapping[str, Path], claim: Object) -> None:
+    """Create a directory and a volume, if the scheduler has chosen a node for the claim."""
+    metadata = claim["metadata"]
+    node = metadata.get("annotations", {}).get("volume.kubernetes.io/selected-node")
+
+    needs_volume = not claim["spec"].get("volumeName") and "deletionTimestamp" not in metadata
+    if node not in disks or not needs_volume:
+        return
+
+    class_name = claim["spec"]["storageClassName"]
+    storage_class = api.get(f"/apis/storage.k8s.io/v1/storageclasses/{class_name}")
+    if storage_class is None or storage_class.get("provisioner") != PROVISIONER:
+        return
+
+    name = f"pvc-{metadata['uid']}"
+    path = STORAGE / f"{name}_{metadata['namespace']}_{metadata['name']}"
+    directory = disks[node] / path.relative_to("/")
+    directory.mkdir(parents=True, exist_ok=True)
+    directory.chmod(0o777)
+
+    spec = {
+        **local_volume(node, str(path)),
+        "claimRef": {key: metadata[key] for key in ("namespace", "name", "uid")},
+        "persistentVolumeReclaimPolicy": storage_class["reclaimPolicy"],
+        "storageClassName": class_name,
+    }
+    volume = {"metadata": {"name": name, "annotations": {_PROVISIONED_BY: PROVISIONER}}, "spec": spec}
+    api.create("/api/v1/persistentvolumes", volume)
+
+
+def reclaim(api: NodeApiClient, disks: Mapping[str, Path], volume: Object) -> None:
+    """Remove a volume and its directory, if that is due."""
+    if not awaits_removal(volume, disks):
+        return
+
+    directory = disks[node_of(volume)] / volume["spec"]["local"]["path"].removeprefix("/")
+    shutil.rmtree(directory, ignore_errors=True)
+    api.delete(f"/api/v1/persistentvolumes/{volume['metadata']['name']}")
+
+
+def awaits_removal(volume: Object, disks: Mapping[str, Path]) -> bool:
+    is_own = volume["metadata"].get("annotations", {}).get(_PROVISIONED_BY) == PROVISIONER
+    is_released = volume["status"].get("phase") == "Released"
+    is_retained = volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
+
+    return is_own and is_released and not is_retained and node_of(volume) in disks
+
+
+def local_volume(node: str, path: str) -> Object:
+    """Return the part of a volume's ``spec`` that describes a directory of a node."""
+    on_node = {"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": [node]}]}
+
+    return {
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "1Gi"},
+        "local": {"path": path},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}},
+    }
+
+
+def node_of(volume: Object) -> str:
+    (term,) = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]
+    node: str = term["matchExpressions"][0]["values"][0]
+    return node

@@ -1,0 +1,130 @@
+"""The judge is independent of drkit, and each of its checks can fail."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import grimp
+import pytest
+
+from tests.histories.judge.command import Command, Words
+from tests.histories.judge.contents import DatabasePrograms, Values
+from tests.histories.judge.invariants import Judge, Promise, Violation
+from tests.histories.judge.state import Item, State, Volume
+from tests.histories.judge.vaults import Entry, Point, Repository, VaultReader
+
+BACKUP = "20270101T100000Z-aaaaaa"
+SAVED = "20270101T110000Z-bbbbbb"
+VOLUME = Volume(name="app1/data", node="one", path="/mnt/app1/data", identity="1", is_mounted=True)
+
+SOURCES = f"volumes/app1/data  {BACKUP}  1 h\n"
+CHANGES = "changes:\n  overwrite all files in volume app1/data\n"
+SAVE = f"the current state is saved in point {SAVED}\n"
+
+
+@dataclass(kw_only=True)
+class ListedVault(VaultReader):
+    """A stand-in for the vaults, with the values of one volume by the id of each point."""
+
+    contents: dict[str, set[str]] = field(default_factory=dict)
+
+    def points(self, config: Path) -> list[Point]:  # noqa: ARG002 - there is only one vault
+        vault = Repository("", "")
+        entries = {point: Entry(vault, {"name": "volumes/app1/data", "archive_id": point}) for point in self.contents}
+        return [Point(point, point == SAVED, [entry]) for point, entry in entries.items()]
+
+    def _read(self, entry: Entry) -> Values:
+        return frozenset(self.contents[entry.fields["archive_id"]])
+
+
+def state(**files: str) -> State:
+    items = {Item("one", f"{VOLUME.path}/{name}"): frozenset({value}) for name, value in files.items()}
+    return State(items=items, volumes=(VOLUME,))
+
+
+def command(line: str, before: State, after: State, output: str = "") -> Command:
+    words = Words(tuple(line.split()))
+    return Command(
+        words=words, typed=words, config=Path(), status=0, output=output, before=before, after=after, started=100
+    )
+
+
+def judge_with(**contents: set[str]) -> Judge:
+    """Return a judge that has seen a backup of the page ``old``."""
+    points = {BACKUP: contents.get("backup", {"old"}), SAVED: contents.get("saved", {"new"})}
+    vaults = ListedVault(borg="", scratch=Path(), programs=DatabasePrograms(environment={}), contents=points)
+
+    judge = Judge(vaults=vaults)
+    judge.judge(command("points", state(page="old"), state(page="old")))
+    return judge
+
+
+def broken(violations: Iterable[Violation]) -> set[Promise]:
+    return {violation.promise for violation in violations}
+
+
+UNDO = command("undo app1/data", state(page="new"), state(page="old"), SOURCES + CHANGES + SAVE)
+
+
+def test_judge_imports_nothing_of_drkit() -> None:
+    graph = grimp.build_graph("tests", "drkit", "drkit_lab", cache_dir=None)
+
+    assert graph.chain_exists("tests.histories.owner", "drkit", as_packages=True)
+    assert not graph.chain_exists("tests.histories.judge", "drkit", as_packages=True)
+
+
+def test_correct_undo_passes() -> None:
+    assert judge_with().judge(UNDO) == []
+
+
+@pytest.mark.parametrize(
+    ("undo", "promise"),
+    [
+        (replace(UNDO, output=SOURCES + CHANGES), Promise.SAVED),
+        (replace(UNDO, before=state(page="new", upload="unsaved")), Promise.SAVED),
+        (replace(UNDO, streamed=frozenset({"streamed-app1-1"})), Promise.SAVED),
+        (replace(UNDO, output=SOURCES + SAVE), Promise.PREVIEWED),
+        (replace(UNDO, after=state(page="other")), Promise.AS_ASKED),
+        (replace(UNDO, after=state(page="old", upload="new")), Promise.AS_ASKED),
+        (replace(UNDO, typed=Words(("undo", "app1/data:upload"))), Promise.AS_ASKED),
+    ],
+    ids=["unnamed-point", "not-in-point", "write-during-undo", "no-preview", "wrong-file", "added-file", "wider-hint"],
+)
+def test_wrong_undo_breaks_a_promise(undo: Command, promise: Promise) -> None:
+    assert broken(judge_with().judge(undo)) == {promise}
+
+
+@pytest.mark.parametrize(
+    ("option", "promises"),
+    [("", {Promise.SAVED}), ("volumes/app1/other", {Promise.SAVED}), ("volumes/app1/data", set())],
+)
+def test_only_a_named_loss_is_excused(option: str, promises: set[Promise]) -> None:
+    undo = command(f"undo app1/data --no-save {option}", UNDO.before, UNDO.after, SOURCES + CHANGES)
+
+    assert broken(judge_with().judge(undo)) == promises
+
+
+def test_backup_must_have_the_live_data() -> None:
+    backup = command("backup", state(page="new"), state(page="new"), f"recovery point {BACKUP}: sealed\n")
+
+    assert judge_with(backup={"new"}).judge(backup) == []
+    assert broken(judge_with().judge(backup)) == {Promise.AS_ASKED}
+
+
+def test_revert_must_give_the_state_from_before() -> None:
+    assert broken(judge_with().judge_revert(UNDO, UNDO.before)) == set()
+    assert broken(judge_with().judge_revert(UNDO, UNDO.after)) == {Promise.AS_ASKED}
+
+
+def test_stored_key_must_keep_its_points() -> None:
+    assert broken(judge_with().judge_keys({"key": {BACKUP}}, {"key": {BACKUP, SAVED}})) == set()
+    assert broken(judge_with().judge_keys({"key": {BACKUP}}, {"key": {SAVED}})) == {Promise.SAVED}
+
+
+@pytest.mark.parametrize(("loss", "promises"), [("2 min", set()), ("10 s", {Promise.RECOVERABLE})])
+def test_safe_covers_the_writes_before_the_stated_loss(loss: str, promises: set[Promise]) -> None:
+    """The page was written 100 seconds before the status, and is in no backup."""
+    judge = judge_with(backup=set())
+    status = command("status", state(page="old"), state(page="old"), f"k3s: SAFE\napp1  the last {loss} of files\n")
+
+    assert broken(judge.judge_safe(status, [Path()])) == promises

@@ -1,0 +1,23 @@
+"""The stories in which drkit has once broken a promise."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.histories.play import replay
+from tests.histories.story import parse_story
+from tests.support.stages import variants
+
+_STORIES = sorted(file.stem for file in Path(__file__).with_name("failures").glob("*.story"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", variants(_STORIES, in_ci=["applications"]))
+def test_story_breaks_no_promise(name: str) -> None:
+    """Each story needs a cluster of its own. So the one for CI has many past failures side by side."""
+    story = parse_story((Path(__file__).with_name("failures") / f"{name}.story").read_text())
+
+    play = replay(story, print)
+
+    assert [failure.violation for failure in play.failures.values()] == []
+    assert play.story == story, "an event was impossible, so the story no longer tests what it was written for"

@@ -1,0 +1,139 @@
+"""Everything that the events of a story act on."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import platform
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+from pathlib import Path
+from unittest.mock import patch
+
+from drkit_lab import postgres
+from drkit_lab.k3s.standin.api_clients import NodeApiClient
+from drkit_lab.postgres import LabPostgres
+from tests.histories.applications import Application, postgres_programs
+from tests.histories.judge.command import Words
+from tests.histories.judge.contents import DatabasePrograms
+from tests.histories.judge.invariants import Judge
+from tests.histories.judge.state import PRODUCTION, Observer, applications_in
+from tests.histories.judge.vaults import VaultReader
+from tests.histories.owner import Owner
+from tests.histories.rig.cluster import Cluster, boot_staging, connect, mariadb_prefix
+from tests.support.derived_keys import DerivedKeys
+from tests.support.forked_borg import fork_guarded_borg, fork_served_borg
+from tests.support.hollow.servers import HollowServer, hollow_network
+from tests.support.http_sink import sink
+
+_STREAM_SECONDS = 0.3
+
+
+class World:
+    """A new cluster, on which drkit has not been set up yet. It ends with ``stack``."""
+
+    def __init__(self, stack: ExitStack, log: Callable[[str], None]) -> None:
+        self._stack = stack
+        self._numbers = itertools.count(1)
+        self.applications: dict[str, Application] = {}
+
+        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.directory.chmod(0o755)
+        home = self._create_directory("home")
+
+        stack.enter_context(patch("drkit.vault.borg.BORG", stack.enter_context(fork_guarded_borg())))
+        stack.enter_context(patch("drkit.vault.borg.derive_key", DerivedKeys(self._create_directory("derived-keys"))))
+        plain_borg = stack.enter_context(fork_served_borg())
+
+        programs = DatabasePrograms(environment=_program_variables())
+        self.network = stack.enter_context(hollow_network(home))
+        self.cluster = Cluster(self.network)
+        self.observer = Observer(programs=programs, clusters={PRODUCTION: self.cluster.api}, disks=self.cluster.disks)
+
+        inbox = stack.enter_context(sink())
+        environment = {
+            "PATH": _program_variables()["PATH"],
+            "TMPDIR": tempfile.gettempdir(),
+            "NOTIFY_URL": f"json://{inbox.address}/message",
+            "PING_URL": f"http://{inbox.address}/ping",
+            "DRKIT_INSTALL_SERVICE": "0",
+            "DRKIT_DOWNLOAD_PROGRAMS": "0",
+            "DRKIT_RETRY_SECONDS": "0",
+        }
+        self.owner = Owner(
+            home=home,
+            environment=environment,
+            cluster=self.cluster,
+            observer=self.observer,
+            judge=Judge(
+                vaults=VaultReader(borg=plain_borg, scratch=self._create_directory("judge"), programs=programs)
+            ),
+            streaming=self._streaming,
+            log=log,
+        )
+
+    def new_value(self, subject: str, kind: str = "written") -> str:
+        """Return a value that no other write has."""
+        return f"{kind}-{subject}-{next(self._numbers)}"
+
+    @cached_property
+    def staging(self) -> tuple[HollowServer, NodeApiClient]:
+        """The owner's second cluster."""
+        server = boot_staging(self.network)
+        self.observer.clusters["staging"] = connect(server)
+
+        return server, self.observer.clusters["staging"]
+
+    @cached_property
+    def outside_server(self) -> LabPostgres:
+        """A PostgreSQL server outside the cluster."""
+        major = int(postgres_programs().parent.name)
+        return self._stack.enter_context(postgres.server(self._create_directory("outside"), major))
+
+    @contextmanager
+    def _streaming(self, words: Words) -> Iterator[set[str]]:
+        named = applications_in(str(words)) if words.restores else []
+        if words.verb == "backup":
+            named = [*self.applications]
+
+        acknowledged: set[str] = set()
+        has_ended = threading.Event()
+        busy = [self.applications[name] for name in named if self.applications[name].is_busy]
+        threads = [threading.Thread(target=self._stream, args=(app, acknowledged, has_ended)) for app in busy]
+
+        for thread in threads:
+            thread.start()
+        try:
+            yield acknowledged
+        finally:
+            has_ended.set()
+            for thread in threads:
+                thread.join()
+
+    def _stream(self, app: Application, acknowledged: set[str], has_ended: threading.Event) -> None:
+        """Send requests to whichever pod is running. They write to the database and to new files in turn."""
+        for is_row in itertools.cycle((app.database != "none", False)):
+            value = self.new_value(app.name, "streamed")
+            insert = f"insert into notes values ('{value}')"
+            script = app.sql_script(insert) if is_row else f"echo {value} >/data/{value}"
+
+            if self.cluster.run_in_pod(app.name, "web", script):
+                acknowledged.add(value)
+            if has_ended.wait(_STREAM_SECONDS):
+                return
+
+    def _create_directory(self, name: str) -> Path:
+        (self.directory / name).mkdir()
+        return self.directory / name
+
+
+def _program_variables() -> dict[str, str]:
+    mariadb = mariadb_prefix()
+
+    return {
+        "PATH": f"{postgres_programs()}:{mariadb}/bin:{mariadb}/sbin:{os.environ['PATH']}",
+        "LD_LIBRARY_PATH": f"{mariadb}/lib/{platform.machine()}-linux-gnu",
+    }
