@@ -42,11 +42,11 @@ LAYOUTS = {
     "volume-inside-host-path": [_CLAIM, Mount("worker", "/extra", "/mnt/{}")],
 }
 SERVERS = ("postgres", "mariadb")
+AS_SERVER = "setpriv --clear-groups --reuid=999 --regid=999"
 
 _STATIC_LAYOUTS = ("static-volume", "volume-inside-host-path")
 _DATABASE_MOUNT = Mount("db", "/database", "db")
 
-_AS_SERVER = "setpriv --clear-groups --reuid=999 --regid=999"
 _MARIADB_OPTIONS = (
     f"--no-defaults --basedir={MARIADB_ON_NODE} --innodb-log-file-size=4M --innodb-buffer-pool-size=16M"
     " --innodb-data-file-path=ibdata1:3M:autoextend --innodb-temp-data-file-path=../../tmp/ibtmp1:3M:autoextend"
@@ -59,22 +59,22 @@ _PROGRAMS = {
     "postgres": f"""
         if [ ! -d /database/server ]; then
             rm -rf /database/new
-            {_AS_SERVER} initdb --no-sync --wal-segsize=1 --auth=trust --username=postgres /database/new
-            echo 'create database app' | {_AS_SERVER} postgres --single -F -D /database/new postgres
-            echo 'create table notes (value text)' | {_AS_SERVER} postgres --single -F -D /database/new app
+            {AS_SERVER} initdb --no-sync --wal-segsize=1 --auth=trust --username=postgres /database/new
+            echo 'create database app' | {AS_SERVER} postgres --single -F -D /database/new postgres
+            echo 'create table notes (value text)' | {AS_SERVER} postgres --single -F -D /database/new app
             mv /database/new /database/server
         fi
-        exec {_AS_SERVER} postgres -F -D /database/server -k {SOCKETS} -c shared_buffers=8MB""",
+        exec {AS_SERVER} postgres -F -D /database/server -k {SOCKETS} -c shared_buffers=8MB""",
     "mariadb": f"""
         if [ ! -d /database/server ]; then
             rm -rf /database/new
-            {_AS_SERVER} mariadb-install-db {_MARIADB_OPTIONS} --datadir=/database/new \\
+            {AS_SERVER} mariadb-install-db {_MARIADB_OPTIONS} --datadir=/database/new \\
                 --auth-root-authentication-method=normal --skip-test-db
             printf '%s\\n' 'create database app;' 'create table app.notes (value text);' |
-                {_AS_SERVER} mariadbd {_MARIADB_OPTIONS} --datadir=/database/new --bootstrap
+                {AS_SERVER} mariadbd {_MARIADB_OPTIONS} --datadir=/database/new --bootstrap
             mv /database/new /database/server
         fi
-        exec {_AS_SERVER} mariadbd {_MARIADB_OPTIONS} --datadir=/database/server""",
+        exec {AS_SERVER} mariadbd {_MARIADB_OPTIONS} --datadir=/database/server""",
 }
 
 # It exits without closing the database, so the commit stays in the write-ahead log as that of a running program does.

@@ -50,11 +50,12 @@ def revert_commands(undo: Command) -> list[list[str]]:
 
 
 def _with_hinted_options(words: Words, hints: str) -> Iterator[Words]:
-    known_options = options_of(find_command(words.words)[0])
+    command, _arguments = find_command(words.words)
+    flags = {name for parameter in command.params if getattr(parameter, "is_flag", False) for name in parameter.opts}
 
     for option, value in dict.fromkeys(_OPTION_WITH_VALUE.findall(hints)):
-        addition = (option, value) if value else (option,)
-        is_new = addition[-1] not in words
+        addition = (option,) if option in flags else (option, value)
+        is_complete = all(addition)
 
-        if option in known_options and is_new:
+        if option in options_of(command) and is_complete and addition[-1] not in words:
             yield Words((*words.words, *addition))

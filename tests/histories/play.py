@@ -120,14 +120,17 @@ class _Generator:
             self._happen(EVENTS["deploy"], [name])
         self._each(Role.WRITE)
 
-        for _round in range(_ROUNDS):
+        for round_number in range(_ROUNDS):
+            if round_number:
+                self._draw([], Role.SETUP)
+                self._each(Role.WRITE, Role.CHANGE)
+
             self._happen(EVENTS["backup"])
             self._each(Role.WRITE)
             self._each(Role.CHANGE)
             self._each(Role.WRITE, Role.CHANGE)
-            self._repair_some()
             self._draw([], Role.SETUP)
-            self._each(Role.WRITE, Role.CHANGE)
+            self._repair_some()
 
         self._happen(EVENTS["status"])
 

@@ -13,23 +13,21 @@ from functools import cached_property
 from pathlib import Path
 from unittest.mock import patch
 
-from drkit_lab import postgres
 from drkit_lab.k3s.standin.api_clients import NodeApiClient
-from drkit_lab.postgres import LabPostgres
-from tests.histories.applications import Application, postgres_programs
+from tests.histories.applications import AS_SERVER, Application, postgres_programs
 from tests.histories.judge.command import Words
 from tests.histories.judge.contents import DatabasePrograms
 from tests.histories.judge.invariants import Judge
 from tests.histories.judge.state import PRODUCTION, Observer, applications_in
 from tests.histories.judge.vaults import VaultReader
 from tests.histories.owner import Owner
-from tests.histories.rig.cluster import Cluster, boot_staging, connect, mariadb_prefix
+from tests.histories.rig.cluster import DATABASE_ACCOUNT, Cluster, boot_staging, connect, mariadb_prefix
 from tests.support.derived_keys import DerivedKeys
 from tests.support.forked_borg import fork_guarded_borg, fork_served_borg
 from tests.support.hollow.servers import HollowServer, hollow_network
 from tests.support.http_sink import sink
 
-_STREAM_SECONDS = 0.3
+_STREAM_SECONDS = 0.5
 
 
 class World:
@@ -88,20 +86,28 @@ class World:
         return server, self.observer.clusters["staging"]
 
     @cached_property
-    def outside_server(self) -> LabPostgres:
-        """A PostgreSQL server outside the cluster."""
-        major = int(postgres_programs().parent.name)
-        return self._stack.enter_context(postgres.server(self._create_directory("outside"), major))
+    def outside_server(self) -> str:
+        """The address of a PostgreSQL server outside the cluster, without the name of a database."""
+        server = self.network.boot("outside")
+        server.run("cat >>/etc/passwd", DATABASE_ACCOUNT)
+        server.run(f"""
+            chmod 755 /
+            install -d -o 999 /database
+            {AS_SERVER} {postgres_programs()}/initdb --no-sync --auth=trust --username=postgres /database
+            echo 'host all all all trust' >>/database/pg_hba.conf
+            {AS_SERVER} {postgres_programs()}/pg_ctl start -D /database -l /database/log -o '-F -h {server.address} -k /database'""")
+
+        return f"postgresql://postgres@{server.address}"
 
     @contextmanager
     def _streaming(self, words: Words) -> Iterator[set[str]]:
         named = applications_in(str(words)) if words.restores else []
-        if words.verb == "backup":
-            named = [*self.applications]
+        busy = [self.applications[name] for name in named if self.applications[name].is_busy]
+        if words.verb == "backup":  # it takes long, so more writers would take much of the processor
+            busy = [app for app in self.applications.values() if app.is_busy][:1]
 
         acknowledged: set[str] = set()
         has_ended = threading.Event()
-        busy = [self.applications[name] for name in named if self.applications[name].is_busy]
         threads = [threading.Thread(target=self._stream, args=(app, acknowledged, has_ended)) for app in busy]
 
         for thread in threads:

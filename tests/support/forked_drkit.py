@@ -56,7 +56,7 @@ def run_forked(
         child.start()
         if should_kill:
             try:
-                until(lambda: not child.is_alive() or should_kill(err.read_text()), deadline, every=0.05)
+                until(lambda: not child.is_alive() or should_kill(err.read_text()), deadline, every=0.1)
             finally:
                 child.kill()
         child.join(deadline)

@@ -9,7 +9,8 @@ from tests.histories.rig.cluster import SERVER, WORKER
 from tests.histories.rig.kubelet import IMAGE_PREFIX
 from tests.histories.world import World
 
-_DATABASES = (*["none"] * 15, *["sqlite"] * 7, "postgres", "postgres", "mariadb")
+_DATABASES = (*["none"] * 20, *["sqlite"] * 9, "postgres", "mariadb")
+"""A server costs as much time as ten other applications, so it is rare."""
 
 
 @event(Role.FIXED, storage=[*LAYOUTS], database=_DATABASES, node=(SERVER, WORKER), busy=("no", "no", "no", "yes"))

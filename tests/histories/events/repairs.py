@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from tests.histories.applications import Application
 from tests.histories.events.registry import Role, event
-from tests.histories.hints import problem_hints, warning_hints
+from tests.histories.hints import suggested_commands, warning_hints
 from tests.histories.judge.command import Command
 from tests.histories.judge.state import applications_in
 from tests.histories.owner import KillMoment
@@ -103,11 +103,10 @@ def _continue_after_kill(world: World, killed: Command) -> Command:
     """Run the command that the status suggests for the interrupted one, and return the last command."""
     own_applications = set(applications_in(str(killed.words)))
 
-    for commands in problem_hints(world.owner.run("status")):
-        for words in commands:
-            continues = "--resume" in words or own_applications & set(applications_in(str(words)))
-            if words.restores and continues:
-                return world.owner.run(*words.words, after=killed)
+    for words in suggested_commands(world.owner.run("status", "--verbose").output):
+        continues = "--resume" in words or own_applications & set(applications_in(str(words)))
+        if words.restores and continues:
+            return world.owner.run(*words.words, after=killed)
 
     return killed
 
@@ -129,12 +128,17 @@ def _names(world: World, app: Application, what: str) -> list[str]:
 
 
 def _retained_volumes(world: World, app: Application) -> list[str]:
-    """Return the volumes that have outlived their claim. The guide says to name these too."""
+    """Return the volumes of the last backup that have outlived their claim. The guide says to name these too."""
     volumes = world.cluster.list("/api/v1/persistentvolumes")
     own = [volume for volume in volumes if volume["spec"]["claimRef"]["namespace"] == app.name]
-    is_claim_deleted = all(volume["status"]["phase"] == "Released" for volume in own)
+    if any(volume["status"]["phase"] != "Released" for volume in own):
+        return []
 
-    return [f"manifests/-/PersistentVolume/{volume['metadata']['name']}" for volume in own if is_claim_deleted]
+    backups = [state for state in world.owner.judge.backups.values() if state.objects_of(app.name)]
+    paths = {volume.path for state in backups[-1:] for volume in state.volumes}
+    backed_up = [volume for volume in own if volume["spec"]["local"]["path"] in paths]
+
+    return [f"manifests/-/PersistentVolume/{volume['metadata']['name']}" for volume in backed_up]
 
 
 def _first_point(world: World, apps: Sequence[Application]) -> list[str]:

@@ -102,10 +102,10 @@ def init_database(world: World, *, vault: str, config: str, hint: str) -> bool:
     """Set up the backups of a database outside the cluster, on the same machine."""
     value = world.new_value("outside")
     name = f"outside{value.rpartition('-')[-1]}"
-    address = world.outside_server.address(name)
+    address = f"{world.outside_server}/{name}"
 
     programs = world.observer.programs
-    programs.run("psql", f"--command=create database {name}", world.outside_server.address("postgres"))
+    programs.run("psql", f"--command=create database {name}", world.outside_server)
     programs.run("psql", f"--command=create table notes as select '{value}' as value", address)
 
     options = [f"--database={name}", f"--vault={world.directory}/{'vault' if vault == 'same' else name + '-vault'}"]
@@ -121,7 +121,7 @@ def init_database(world: World, *, vault: str, config: str, hint: str) -> bool:
     return True
 
 
-@event(Role.SETUP, weight=0.5)
+@event(Role.SETUP, weight=0.3)
 def lose_worker(world: World) -> bool:
     if WORKER not in world.cluster.nodes:
         return False

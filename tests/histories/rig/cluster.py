@@ -28,6 +28,7 @@ SERVER = "one"
 WORKER = "two"
 RETAINING_CLASS = "local-path-retain"
 MARIADB_ON_NODE = "/usr/local/mariadb"
+DATABASE_ACCOUNT = "database:*:999:999::/tmp:/bin/sh\n"
 
 _TOKEN = "a-token"
 _AGENT_UNIT = f"[Service]\nExecStart=env -i {sys.executable} -m {forked_agent.__name__}\n"
@@ -153,7 +154,7 @@ class Cluster:
     def _boot(self, name: str) -> HollowServer:
         node = self._network.boot(name)
         node.run("cat >/usr/local/bin/k3s", f'#!/bin/sh\nexec {sys.executable} -m {kubelet.__name__} "$@"\n')
-        node.run("cat >>/etc/passwd", "database:*:999:999::/tmp:/bin/sh\n")
+        node.run("cat >>/etc/passwd", DATABASE_ACCOUNT)
 
         client = f"{sys.executable} -IS {ROOT}/tests/support/forked_borg/client.py {forked_agent.SOCKET}"
         node.run(

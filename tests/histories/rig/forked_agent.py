@@ -22,7 +22,8 @@ PYTHON = "/usr/local/bin/forked-python"
 
 
 def use_forked_agent() -> None:
-    """Make the drkit in this process start its agents through ``PYTHON``."""
+    """Make the drkit in this process start its agents through ``PYTHON``, and fork their ``borg serve`` too."""
+    vars(import_module("drkit.sources.volumes.repository_routes"))["BORG"] = import_module("drkit.vault.borg").BORG
     vars(import_module("drkit.sources.volumes.node_agent"))["ensure_python"] = lambda _node: PYTHON
 
 
