@@ -33,6 +33,14 @@ def hinted_commands(failed: Command) -> list[Words]:
     return [*suggested_commands(hints), *_with_hinted_options(failed.words, COMMAND.sub("", hints))]
 
 
+def hinted_kubectl(failed: Command) -> list[list[str]]:
+    """Return the arguments of each hint that changes the cluster with kubectl."""
+    _, _, hints = failed.output.partition("\nhint: ")
+    found = re.findall(r"kubectl ((?:patch|delete|scale|annotate|label) [^;`\n]*)", re.sub(r"to revert.*", "", hints))
+
+    return [shlex.split(command) for command in found if not _PLACEHOLDER.search(command)]
+
+
 def problem_hints(status: Command) -> list[list[Words]]:
     """Return the suggested commands for each problem that keeps a status from being SAFE."""
     problems = re.findall(r"^  ! .*(?:\n {6}.*)*", status.output, re.MULTILINE)

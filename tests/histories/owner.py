@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import tempfile
 import time
@@ -11,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.histories.hints import hinted_commands, revert_commands
+from tests.histories.hints import hinted_commands, hinted_kubectl, revert_commands
 from tests.histories.judge.command import Command, Words
 from tests.histories.judge.invariants import Judge, Violation
 from tests.histories.judge.state import Observer, State
@@ -90,12 +91,18 @@ class Owner:
     def follow_hints(self, command: Command, choice: int) -> Command:
         """Follow the hints of a command for as long as it fails, and return the last command."""
         for _attempt in range(_MAX_HINTS):
-            hinted = hinted_commands(command) if command.status != 0 else []
-            if not hinted:
+            hinted = [*hinted_kubectl(command), *hinted_commands(command)]
+            if command.status == 0 or not hinted:
                 break
 
             self.judge.checked["followed hints"] += 1
-            command = self.run(*hinted[choice % len(hinted)].words, after=command)
+            chosen = hinted[choice % len(hinted)]
+
+            if isinstance(chosen, Words):
+                command = self.run(*chosen.words, after=command)
+            else:
+                self._kubectl(*chosen)
+                command = self.run(*command.words.words, after=command)
 
         return command
 
@@ -107,14 +114,17 @@ class Owner:
             if program == "drkit":
                 self.run(*arguments)
             else:
-                self.log(f"$ kubectl {' '.join(arguments)}")
-                self.cluster.kubectl(*arguments, "--wait=false")
+                self._kubectl(*arguments)
 
         self._report(self.judge.judge_revert(undo, self.observe()))
 
     def observe(self) -> State:
         self.cluster.settle()
         return self.observer.observe()
+
+    def _kubectl(self, *arguments: str) -> None:
+        self.log(f"$ kubectl {shlex.join(arguments)}")
+        self.cluster.kubectl(*arguments)
 
     def _judge(self, command: Command, opened_before: dict[str, set[str]]) -> Iterator[Violation]:
         yield from self.judge.judge(command)

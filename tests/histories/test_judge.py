@@ -95,11 +95,12 @@ def test_wrong_undo_breaks_a_promise(undo: Command, promise: Promise) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "promises"),
+    ("source", "promises"),
     [("", {Promise.SAVED}), ("volumes/app1/other", {Promise.SAVED}), ("volumes/app1/data", set())],
 )
-def test_only_a_named_loss_is_excused(option: str, promises: set[Promise]) -> None:
-    undo = command(f"undo app1/data --no-save {option}", UNDO.before, UNDO.after, SOURCES + CHANGES)
+def test_only_a_named_loss_is_excused(source: str, promises: set[Promise]) -> None:
+    output = f"{SOURCES}warning: lost for good: {source}\n{CHANGES}"
+    undo = command("undo app1/data --no-save", UNDO.before, UNDO.after, output)
 
     assert broken(judge_with().judge(undo)) == promises
 

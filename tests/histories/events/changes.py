@@ -101,7 +101,8 @@ def move(world: World, app: Application) -> bool:
         return False
 
     pods = cluster.list(f"/api/v1/namespaces/{app.name}/pods?labelSelector=app=web")
-    nodes = [pod["spec"]["nodeName"] for pod in pods if "nodeName" in pod["spec"]]
+    unpinned = [pod["spec"] for pod in pods if "nodeSelector" not in pod["spec"]]
+    nodes = [spec["nodeName"] for spec in unpinned if "nodeName" in spec]
 
     for node in nodes:
         cluster.kubectl("cordon", node)

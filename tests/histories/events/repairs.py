@@ -35,7 +35,7 @@ _REFUSALS = {2, 14, 15, 16}
 @event(
     Role.REPAIR,
     weight=5,
-    what=("namespace", "namespace", "namespace", "volume", "database", "settings"),
+    what=("namespace", "namespace", "namespace-and-volume", "namespace-and-volume", "volume", "database", "settings"),
     added=("delete", "delete", "delete", "keep"),
     point=("newest", "newest", "newest", "first"),
     then=_ENDINGS,
@@ -114,8 +114,12 @@ def _continue_after_kill(world: World, killed: Command) -> Command:
 def _names(world: World, app: Application, what: str) -> list[str]:
     """Return the names of what the owner wants back; none if the application does not have it."""
     is_deleted = world.cluster.api.get(f"/api/v1/namespaces/{app.name}") is None
+    if is_deleted and what != "namespace":
+        what = "namespace-and-volume"
 
-    match "namespace" if is_deleted else what:
+    match what:
+        case "namespace-and-volume" if app.static_directory:
+            return [app.name, f"manifests/-/PersistentVolume/{app.name}"]
         case "volume":
             return [app.main_volume]
         case "database":
@@ -124,21 +128,7 @@ def _names(world: World, app: Application, what: str) -> list[str]:
         case "settings":
             return [f"{app.name}/configmap/settings"]
         case _:
-            return [app.name, *_retained_volumes(world, app)]
-
-
-def _retained_volumes(world: World, app: Application) -> list[str]:
-    """Return the volumes of the last backup that have outlived their claim. The guide says to name these too."""
-    volumes = world.cluster.list("/api/v1/persistentvolumes")
-    own = [volume for volume in volumes if volume["spec"]["claimRef"]["namespace"] == app.name]
-    if any(volume["status"]["phase"] != "Released" for volume in own):
-        return []
-
-    backups = [state for state in world.owner.judge.backups.values() if state.objects_of(app.name)]
-    paths = {volume.path for state in backups[-1:] for volume in state.volumes}
-    backed_up = [volume for volume in own if volume["spec"]["local"]["path"] in paths]
-
-    return [f"manifests/-/PersistentVolume/{volume['metadata']['name']}" for volume in backed_up]
+            return [app.name]
 
 
 def _first_point(world: World, apps: Sequence[Application]) -> list[str]:

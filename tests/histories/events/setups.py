@@ -91,7 +91,7 @@ def switch_context(world: World) -> bool:
     return True
 
 
-@event(Role.SETUP)
+@event(Role.SETUP, weight=0.5)
 def init_again(world: World) -> bool:
     world.owner.follow_hints(world.owner.run("init", *_INIT_OPTIONS), 0)
     return True

@@ -122,14 +122,23 @@ class Command:
 
     @property
     def used_points(self) -> dict[str, str]:
-        """The point of each source in the preview."""
-        return dict(re.findall(rf"^(\S+) +({_POINT}) ", self.output, re.MULTILINE))
+        """The point of each source in the preview, apart from those of PostgreSQL that have no values."""
+        rows = re.findall(rf"^(\S+) +({_POINT}) ", self.output, re.MULTILINE)
+        return {source: point for source, point in rows if not re.fullmatch(r"globals/.*|.*/postgres", source)}
 
     @property
     def preview(self) -> list[str]:
         """The lines under ``changes:``."""
         blocks = re.findall(r"^changes:\n((?:  .*\n)+)", self.output, re.MULTILINE)
         return [line.strip() for block in blocks for line in block.splitlines()]
+
+    @property
+    def given_up(self) -> list[Selector]:
+        """The sources whose loss the owner has confirmed, after drkit has named them."""
+        lines = re.findall(r"lost for good: (.*)", self.output) if "--no-save" in self.words else []
+        names = [word.rstrip(",") for line in lines for word in line.split()]
+
+        return [Selector.parse(name) for name in names if application_in(name) or name == "manifests"]
 
     @property
     def says_safe(self) -> bool:

@@ -110,7 +110,7 @@ class Judge:
 
     def _check_saved(self, command: Command, saved: list[Entry]) -> Iterator[Violation]:
         remaining = command.after.values
-        given_up = [Selector.parse(name) for name in command.words.values_of("--no-save")]
+        given_up = command.given_up
 
         removed = [
             (item, values - remaining)
@@ -187,7 +187,7 @@ class Judge:
 
     def _newest_like(self, past: State, volume: Volume, command: Command) -> State:
         """Return the state that an undo should take a volume from. drkit may go back only to undo a loss."""
-        is_chosen = "--point" in command.words or "--at" in command.words
+        is_chosen = any(option in command.words for option in ("--point", "--at", "--take"))
         newest = self._newest_backup
         if is_chosen or newest is None or newest.time < past.time:
             return past
