@@ -17,7 +17,6 @@ from tests.histories.judge.command import Command, Words
 from tests.histories.judge.invariants import Judge, Violation
 from tests.histories.judge.state import Observer, State
 from tests.histories.rig.cluster import Cluster
-from tests.histories.rig.forked_agent import use_forked_agent
 from tests.support.forked_drkit import run_forked
 from tests.support.hints import find_command, options_of
 from tests.support.site import DRKIT
@@ -45,6 +44,7 @@ class Owner:
     judge: Judge
     streaming: Callable[[Words], AbstractContextManager[set[str]]]
     """Lets the busy applications write during a command, and collects the acknowledged values."""
+    prepare_process: Callable[[], None]
     log: Callable[[str], None]
 
     violations: list[Violation] = field(default_factory=list)
@@ -150,7 +150,7 @@ class Owner:
             env=environment,
             deadline=_DEADLINE_SECONDS,
             should_kill=_Killer(kill),
-            prepare=use_forked_agent,
+            prepare=self.prepare_process,
         )
         return status, f"\n{err}{out}".removeprefix("\n\n")
 

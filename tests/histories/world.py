@@ -5,14 +5,17 @@ from __future__ import annotations
 import itertools
 import os
 import platform
+import shlex
+import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from unittest.mock import patch
 
+from drkit.common.process import clean_environment
 from drkit_lab.k3s.standin.api_clients import NodeApiClient
 from tests.histories.applications import AS_SERVER, Application, postgres_programs
 from tests.histories.judge.command import Words
@@ -21,9 +24,10 @@ from tests.histories.judge.invariants import Judge
 from tests.histories.judge.state import PRODUCTION, Observer, applications_in
 from tests.histories.judge.vaults import VaultReader
 from tests.histories.owner import Owner
+from tests.histories.rig import forked_agent
 from tests.histories.rig.cluster import DATABASE_ACCOUNT, Cluster, boot_staging, connect, mariadb_prefix
 from tests.support.derived_keys import DerivedKeys
-from tests.support.forked_borg import fork_guarded_borg, fork_served_borg
+from tests.support.forked_borg import fork_guarded_borg, fork_served_borg, run_fork_server
 from tests.support.hollow.servers import HollowServer, hollow_network
 from tests.support.http_sink import sink
 
@@ -45,6 +49,7 @@ class World:
         stack.enter_context(patch("drkit.vault.borg.BORG", stack.enter_context(fork_guarded_borg())))
         stack.enter_context(patch("drkit.vault.borg.derive_key", DerivedKeys(self._create_directory("derived-keys"))))
         plain_borg = stack.enter_context(fork_served_borg())
+        local_python = self._fork_local_agents()
 
         programs = DatabasePrograms(environment=_program_variables())
         self.network = stack.enter_context(hollow_network(home))
@@ -70,6 +75,7 @@ class World:
                 vaults=VaultReader(borg=plain_borg, scratch=self._create_directory("judge"), programs=programs)
             ),
             streaming=self._streaming,
+            prepare_process=partial(forked_agent.use_forked_agents, local_python),
             log=log,
         )
 
@@ -130,6 +136,15 @@ class World:
                 acknowledged.add(value)
             if has_ended.wait(_STREAM_SECONDS):
                 return
+
+    def _fork_local_agents(self) -> str:
+        """Return the program that starts a forked agent on the owner's machine."""
+        client = self._stack.enter_context(run_fork_server(clean_environment(), ("-m", forked_agent.__name__)))
+
+        program = self.directory / "forked-python"
+        program.write_text(f'#!/bin/sh\nexec {shlex.join([*client, sys.executable])} "$@"\n')
+        program.chmod(0o755)
+        return str(program)
 
     def _create_directory(self, name: str) -> Path:
         (self.directory / name).mkdir()

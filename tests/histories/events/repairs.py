@@ -100,7 +100,7 @@ def _repair(
 
 
 def _continue_after_kill(world: World, killed: Command) -> Command:
-    """Run the command that the status suggests for the interrupted one, and return the last command."""
+    """Run the command that the status suggests for the interrupted one. If there is none, repeat that one."""
     own_applications = set(applications_in(str(killed.words)))
 
     for words in suggested_commands(world.owner.run("status", "--verbose").output):
@@ -108,7 +108,7 @@ def _continue_after_kill(world: World, killed: Command) -> Command:
         if words.restores and continues:
             return world.owner.run(*words.words, after=killed)
 
-    return killed
+    return world.owner.run(*killed.words.words, after=killed)
 
 
 def _names(world: World, app: Application, what: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Fork drkit's volume agent from a process on the node that has imported it already.
+"""Fork drkit's volume agent from a process that has imported it already.
 
 The imports take most of the time for a small volume. This works as ``tests/support/forked_borg`` does. The agent is the
 real one, but runs in this checkout's Python, and not in the one that drkit brings to the node.
@@ -11,6 +11,7 @@ import pkgutil
 import socket
 import sys
 from importlib import import_module
+from types import SimpleNamespace
 
 from drkit.borg_internals import required_names
 from drkit.sources.volumes import agent
@@ -21,10 +22,15 @@ PYTHON = "/usr/local/bin/forked-python"
 """A script on the node that starts the client."""
 
 
-def use_forked_agent() -> None:
-    """Make the drkit in this process start its agents through ``PYTHON``, and fork their ``borg serve`` too."""
-    vars(import_module("drkit.sources.volumes.repository_routes"))["BORG"] = import_module("drkit.vault.borg").BORG
+def use_forked_agents(local_python: str) -> None:
+    """Make the drkit in this process fork its agents, and the ``borg serve`` that they talk to.
+
+    Args:
+        local_python: takes the place of ``PYTHON`` for the agents that verify a backup on drkit's own machine.
+    """
     vars(import_module("drkit.sources.volumes.node_agent"))["ensure_python"] = lambda _node: PYTHON
+    vars(import_module("drkit.sources.volumes.agent_session"))["sys"] = SimpleNamespace(executable=local_python)
+    vars(import_module("drkit.sources.volumes.repository_routes"))["BORG"] = import_module("drkit.vault.borg").BORG
 
 
 def _load_agent() -> None:
@@ -51,10 +57,12 @@ def _run_agent(command: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(SOCKET)
-    listener.listen()
-    sys.argv.append(str(listener.fileno()))
+    is_on_node = len(sys.argv) == 1
+    if is_on_node:
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        listener.bind(SOCKET)
+        listener.listen()
+        sys.argv.append(str(listener.fileno()))
 
     _load_agent()
     server.serve_forever(_run_agent)
