@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from tests.histories.events import EVENTS
 from tests.histories.play import Failure, Log, improvise, replay
 from tests.histories.reduce import reduce_failure
 from tests.histories.story import format_story, history_of, parse_story
@@ -32,6 +33,7 @@ def main() -> int:
     search.add_argument("--minutes", type=float, default=30, help="start no new cluster after this time")
     search.add_argument("--seed", type=int, default=secrets.randbelow(10**6), help="that of the first cluster")
     search.add_argument("--applications", type=int, default=24, help="the histories on each cluster")
+    search.add_argument("--without", action="append", default=[], choices=EVENTS, metavar="VERB", help="omit an event")
     search.add_argument("--reduce", type=int, default=1, metavar="N", help="reduce this many failures at the end")
 
     commands.add_parser("replay", help="play a story, and show drkit's output").add_argument("story", type=Path)
@@ -42,7 +44,7 @@ def main() -> int:
     _OUTPUT.mkdir(parents=True, exist_ok=True)
 
     if options.command == "fuzz":
-        return _fuzz(options.minutes, options.seed, options.applications, options.reduce)
+        return _fuzz(options)
 
     failures = replay(parse_story(options.story.read_text()), _say).failures.values()
     for failure in failures:
@@ -53,7 +55,8 @@ def main() -> int:
     return 1 if failures else 0
 
 
-def _fuzz(minutes: float, seed: int, application_count: int, reduce_count: int) -> int:
+def _fuzz(options: argparse.Namespace) -> int:
+    seed = options.seed
     started = time.monotonic()
     checked: Counter[str] = Counter()
     failures: dict[Path, Failure] = {}
@@ -62,7 +65,7 @@ def _fuzz(minutes: float, seed: int, application_count: int, reduce_count: int) 
     while True:
         try:
             with _log_file(f"{seed}.log") as log:
-                play = improvise(seed, application_count, log)
+                play = improvise(seed, options.applications, options.without, log)
         except Exception:  # noqa: BLE001 - the other seeds are still of use
             _say(f"seed {seed}: the rig has failed; see {_OUTPUT}/{seed}.log\n{traceback.format_exc()}")
             broken_rigs += 1
@@ -74,12 +77,12 @@ def _fuzz(minutes: float, seed: int, application_count: int, reduce_count: int) 
 
         elapsed = (time.monotonic() - started) / 60
         _say(f"seed {seed}: {checked['histories']} histories and {len(failures)} failures after {elapsed:.1f} min")
-        if elapsed >= minutes:
+        if elapsed >= options.minutes:
             break
         seed += 1
 
     _say(f"checked: {', '.join(f'{count} {name}' for name, count in sorted(checked.items()))}")
-    for file, failure in [*failures.items()][:reduce_count]:
+    for file, failure in [*failures.items()][: options.reduce]:
         _reduce(failure, file)
 
     if failures:

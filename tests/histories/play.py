@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
@@ -98,10 +98,10 @@ def replay(story: Iterable[Event], log: Log) -> Play:
     return play
 
 
-def improvise(seed: int, application_count: int, log: Log) -> Play:
-    """Play random histories."""
+def improvise(seed: int, application_count: int, left_out: Collection[str], log: Log) -> Play:
+    """Play random histories, without the events that have the verbs in ``left_out``."""
     with new_play(log) as play:
-        _Generator(play, seed, application_count).run()
+        _Generator(play, seed, application_count, left_out).run()
 
     return play
 
@@ -109,8 +109,9 @@ def improvise(seed: int, application_count: int, log: Log) -> Play:
 class _Generator:
     """Draws the events in the order in which they do harm: writes, a backup, more writes, mistakes, and repairs."""
 
-    def __init__(self, play: Play, seed: int, application_count: int) -> None:
+    def __init__(self, play: Play, seed: int, application_count: int, left_out: Collection[str]) -> None:
         self._play = play
+        self._types = [event_type for verb, event_type in EVENTS.items() if verb not in left_out]
         self._chance = random.Random(seed)  # noqa: S311 - a seed must give the same histories again
         self._names = [f"app{number}" for number in range(1, application_count + 1)]
 
@@ -149,7 +150,7 @@ class _Generator:
 
     def _draw(self, names: Sequence[str], *roles: Role) -> None:
         """Let one event of these roles happen, if any is possible."""
-        candidates = [event_type for event_type in EVENTS.values() if event_type.role in roles]
+        candidates = [event_type for event_type in self._types if event_type.role in roles]
         weights = [event_type.weight for event_type in candidates]
 
         for event_type in self._chance.choices(candidates, weights, k=_MAX_DRAWS):

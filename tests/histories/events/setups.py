@@ -121,7 +121,7 @@ def init_database(world: World, *, vault: str, config: str, hint: str) -> bool:
     return True
 
 
-@event(Role.SETUP, weight=0.3)
+@event(Role.SETUP, weight=0.2)
 def lose_worker(world: World) -> bool:
     if WORKER not in world.cluster.nodes:
         return False
