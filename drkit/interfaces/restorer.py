@@ -15,6 +15,7 @@ from drkit.cluster.topology import (
 from drkit.common.values import Value
 from drkit.interfaces.extraction import ExtractCall
 from drkit.steps.base import RestoreContext, Step
+from drkit.steps.found_data import FoundData
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.refill import Refill
 from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
@@ -77,6 +78,10 @@ class Restorer:
     def survey(self, context: RestoreContext, refill: Refill) -> Refill:
         """Look at a cluster that the user has rebuilt, and add what this kind finds there. Change nothing."""
         return refill
+
+    def find_live(self, context: RestoreContext) -> dict[str, FoundData]:
+        """Return what the live cluster has in the place of an undo's sources, by name. Change nothing."""
+        return {}
 
     def can_be_isolated(self, source: SourceEntry) -> bool:
         """Return whether a cluster that is rebuilt from this source needs nothing outside its nodes."""

@@ -1,20 +1,18 @@
 """What ``drkit undo`` changes in the live cluster, and saving what it overwrites.
 
-A write between the save and the restore would be in no backup. So the applications are stopped before the save. The
-save itself needs some of them, so there is a second round after it:
+A write between the save and the restore would be in no backup. So the applications are stopped before the save. A
+workload in which a dump is taken must run for the save. It stops in a second round, if it uses other overwritten data
+too. With ``--no-save``, there is only the second round.
 
-- A workload in which a dump is taken must run for the save. Afterwards, it stops if it uses other overwritten data too.
-- If any data can be found only through its running pods, all workloads run until the second round.
-
-With ``--no-save``, there is only the second round. A resumed undo saves its unfinished sources again, because they may
-have changed since the last attempt. Each save is a point of its own, and ``LiveData.revert`` names only this attempt's.
+All that the preview lists as overwritten is saved in one point. A step that later finds data which this point does not
+have saves that in another one; see ``interfaces/saved_state.py``. A resumed undo saves its unfinished sources again,
+because they may have changed since the last attempt. ``LiveData.revert`` names only this attempt's points.
 
 The applications start again even if a step fails, because a source is replaced entirely or not at all. If drkit is
 killed, they wait at the gate until the command is repeated, and ``drkit status`` says so.
 ``sources/objects/gate/live_steps.py`` stops and starts them.
 
-Some applications are not stopped at all, so their writes during the undo can be lost. That is so for single files, and
-for a database inside the application's own pod.
+A database inside the application's own pod cannot be stopped, so its writes during the undo can be lost.
 
 Clients outside the cluster cannot be stopped either. A restored PostgreSQL database is swapped in, and the previous one
 stays under another name. It has their writes from after the save.
@@ -25,21 +23,44 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from functools import partial
+from itertools import groupby
 
 from drkit.backup.create_point import create_point
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError, Interrupted, PreflightFailed
+from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, SourceFailed
 from drkit.common.values import Ref
+from drkit.interfaces.saved_state import OpeningStep, SavedState
+from drkit.interfaces.source import Source, UnavailableSource
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.restore.open_backups import Backups
-from drkit.sources.kinds import discover_named, find_kind
+from drkit.restore.planner import planned_sources
+from drkit.restore.resolve_request import source_selectors
+from drkit.sources.kinds import KINDS, discover_named, find_kind
 from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.executor import unrecorded_call
+from drkit.steps.found_data import FoundData
 from drkit.steps.plan_contents import PlannedChange
-from drkit.target.admin_api import AdminApi
 from drkit.vault.site import Site
+
+_NOT_SAVED = "cannot save the current state, so it was not changed"
+
+
+def find_live_data(backups: Backups, plan: RestorePlan) -> dict[str, FoundData]:
+    """Return what the live cluster has in the place of a plan's sources. Nothing is changed."""
+    # The plan does not read a volume that has only a dumped database, but the data may have survived in it.
+    requested = backups.select(plan.request, source_selectors(plan.request)).chosen
+    readable = planned_sources(choice for choice in requested if choice.source.vault in backups.vaults)
+    by_name = {planned.source: planned for planned in (*readable, *plan.sources)}
+
+    found: dict[str, FoundData] = {}
+    with ExitStack() as stack:
+        context = backups.context(plan.replace(sources=tuple(by_name.values())), stack, restore_id="plan")
+        for kind in KINDS.values():
+            found |= context.sources.with_fallback(partial(kind.restorer.find_live, context), backups.warnings.append)
+
+    return found
 
 
 def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()) -> tuple[PlannedChange, ...]:
@@ -79,12 +100,18 @@ class LiveData:
 
     def __init__(self, site: Site, changes: Sequence[PlannedChange]) -> None:
         self._site = site
-        self.revert = ""
-        # A selector such as manifests/shop may name a part of a source. All of the source is saved, but the revert
-        # command names only that part.
-        self._selectors = list(dict.fromkeys(change.overwrites for change in changes if change.overwrites))
-        self._sources = {find_kind(text).restorer.source_selector(text) for text in self._selectors}
-        self._needs_pods = any(change.needs_pods for change in changes)
+        self._selectors = overwritten_by(changes)
+        self._revert_selectors: dict[str, list[str]] = {}
+        """What each saved point brings back, by its id."""
+
+    @property
+    def revert(self) -> str:
+        commands = []
+        for point, selectors in self._revert_selectors.items():
+            if selectors:
+                commands.append(shlex.join(["drkit", "undo", *selectors, "--point", point]))
+
+        return " && ".join(commands)
 
     @contextmanager
     def protect(self, context: RestoreContext) -> Iterator[None]:
@@ -93,11 +120,13 @@ class LiveData:
         Raises:
             PreflightFailed: a source could not be saved.
         """
+        saved = context.shared(SavedState)
+        saved.store = partial(self._store, context)
+
         with ExitStack() as stack:
-            if self._sources and not context.request.no_save:
+            if self._selectors and saved.is_required:
                 try:
-                    if not self._needs_pods:
-                        self._stop_writers(context, stack, before_save=True)
+                    self._stop_writers(context, stack, before_save=True)
                     self._save(context)
                 except KeyboardInterrupt:
                     process.stop_all()
@@ -113,50 +142,91 @@ class LiveData:
 
     def _stop_writers(self, context: RestoreContext, stack: ExitStack, *, before_save: bool) -> None:
         """Run the first or the second round. The workloads start again when ``stack`` closes."""
+        sources = set(map(_source_of, self._selectors))
         for step in context.plan.steps:
             call = unrecorded_call(step, context)
-            stack.enter_context(step.stop_writers(call, self._sources, before_save=before_save))
+            stack.enter_context(step.stop_writers(call, sources, before_save=before_save))
 
     def _save(self, context: RestoreContext) -> None:
+        """Save all that the preview has listed. The steps that choose their own place open it for this."""
+        steps = [
+            step for step in context.plan.steps if isinstance(step, OpeningStep) and step.source in self._selectors
+        ]
+
+        with ExitStack() as stack:
+            try:
+                opened = [stack.enter_context(step.open_source(unrecorded_call(step, context))) for step in steps]
+            except SourceFailed as error:
+                raise PreflightFailed(f"{_NOT_SAVED}: {error.message}", error.hint) from error
+
+            self._store(context, self._selectors, opened)
+
+    def _store(self, context: RestoreContext, selectors: Sequence[str], opened: Sequence[Source]) -> None:
+        # A selector such as manifests/shop names a part of a source. All of the source is saved, but the revert
+        # command names only that part.
+        names = set(map(_source_of, selectors))
+
         try:
-            point = self._create_point(context)
+            sources = [*opened, *self._discover(names - {source.name for source in opened})]
+            outcome = create_point(self._site, sources, SystemClock(), context.reporter, before_undo=True)
         except Interrupted:
             raise
         except DrkitError as error:
-            message = f"cannot save the current state, so it was not changed: {error.message}"
-            refusal = PreflightFailed(message, error.hint)
-            remedy = (
-                "repeat the command once the pods are ready" if context.request.refill else "name only what was lost"
-            )
-            refusal.add_hint(f"{remedy}; or overwrite it without a backup: --no-save")
-            raise refusal from error
+            raise _refuse_unsaved(context, error.message, selectors, error.hint) from error
 
+        sealed = [entry for entry in outcome.descriptor.sources if entry.stored and entry.vault not in outcome.unsealed]
+        entries = {entry.name: entry for entry in sealed if entry.ok or entry.traits.usable_if_partial}
+        if failed := [selector for selector in selectors if _source_of(selector) not in entries]:
+            raise _refuse_unsaved(context, f"the backup of {', '.join(sorted(names - entries.keys()))} failed", failed)
+
+        context.shared(SavedState).entries |= entries
+        self._announce(context, outcome.descriptor.id, selectors)
+
+    def _discover(self, names: Collection[str]) -> list[Source]:
+        """Return the sources as a backup finds them. One that it does not find fails."""
+        if not names:
+            return []
+
+        found = discover_named(start_discovery(self._site.config), names)
+        error = SourceFailed("a backup does not find it")
+        missing = sorted(set(names) - {source.name for source in found})
+        return [*found, *(UnavailableSource(name, error, self._site.config.default_data_vaults) for name in missing)]
+
+    def _announce(self, context: RestoreContext, point: str, selectors: Sequence[str]) -> None:
         if context.request.refill:  # until the adoption, drkit undo would write to the old cluster
             context.reporter.note(f"what the new cluster has now is saved in point {point}")
             return
 
-        selectors = self._selectors
         if context.request.paths:  # they all belong to one volume
             selectors = [f"{selectors[0]}:{path}" for path in context.request.paths]
-        self.revert = shlex.join(["drkit", "undo", *selectors, "--point", point])
+
+        for earlier in self._revert_selectors.values():
+            earlier[:] = [selector for selector in earlier if selector not in selectors]
+        self._revert_selectors[point] = list(dict.fromkeys(selectors))
 
         # If drkit is killed later, only this line has the command.
         context.reporter.note(f"the current state is saved in point {point}; to revert: {self.revert}")
 
-    def _create_point(self, context: RestoreContext) -> str:
-        discovery = start_discovery(self._site.config)
-        if discovery.api and context.plan.pending.offline_sources:  # the sources whose workloads are stopped
-            # The account for backups may not start the pod that mounts the volume of a stopped application.
-            discovery = replace(discovery, api=context.shared(AdminApi).reader())
 
-        sources = discover_named(discovery, self._sources)
-        if missing := self._sources - {source.name for source in sources}:
-            raise PreflightFailed(f"a backup does not find {', '.join(sorted(missing))}")
+def overwritten_by(changes: Sequence[PlannedChange]) -> list[str]:
+    """Return the selectors of the live data that these changes overwrite or delete."""
+    return list(dict.fromkeys(change.overwrites for change in changes if change.overwrites))
 
-        outcome = create_point(self._site, sources, SystemClock(), context.reporter, before_undo=True)
-        sealed = [entry for entry in outcome.descriptor.sources if entry.stored and entry.vault not in outcome.unsealed]
-        restorable = {entry.name for entry in sealed if entry.ok or entry.traits.usable_if_partial}
-        if missing := self._sources - restorable:
-            raise PreflightFailed(f"the backup of {', '.join(sorted(missing))} failed")
 
-        return outcome.descriptor.id
+def _source_of(selector: str) -> str:
+    return find_kind(selector).restorer.source_selector(selector)
+
+
+def _refuse_unsaved(context: RestoreContext, reason: str, failed: Sequence[str], hint: str = "") -> PreflightFailed:
+    """Return the refusal to go on. Its last hint gives up only what could not be saved."""
+    refusal = PreflightFailed(f"{_NOT_SAVED}: {reason}", hint or "remove the cause, and repeat the command")
+
+    if context.request.refill:
+        refusal.add_hint("repeat the command once the pods are ready")
+        commands = [context.request.command]
+    else:
+        commands = [context.undo_command(list(selectors)) for _source, selectors in groupby(failed, _source_of)]
+
+    for command in commands:
+        refusal.add_hint(f"to overwrite it for good: {command} --no-save")
+    return refusal

@@ -65,9 +65,9 @@ def prepare(site: Site, request: RestoreRequest, operation: Operation, reporter:
 def build_first_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     """Return the plan that a resolved request starts with. It may be provisional."""
     if request.policies.searches_for_deleted:  # an undo looks for the last backup that has the named items
-        return _plan_with_recovery(backups, choose_points(backups, request))
+        return plan_with_recovery(backups, choose_points(backups, request))
 
-    plan = _plan_with_recovery(backups, request)
+    plan = plan_with_recovery(backups, request)
 
     # An extraction notices a missing path by itself, and a check would read all names in the volume a second time.
     # A refill has taken its items from the backup.
@@ -78,7 +78,7 @@ def build_first_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     return plan
 
 
-def _plan_with_recovery(backups: Backups, request: RestoreRequest) -> RestorePlan:
+def plan_with_recovery(backups: Backups, request: RestoreRequest) -> RestorePlan:
     """Return the final plan, or a provisional one if a database must first be recovered from its WAL."""
     only_recovery = with_recovery(empty_plan(backups.config, request), backups.config)
     needs_recovery = bool(only_recovery.steps)

@@ -121,7 +121,7 @@ def resume_refill(
 
 @contextmanager
 def _surveying(site: Site, request: RestoreRequest, kubeconfig: Path, reporter: Reporter) -> Iterator[_Surveyed]:
-    request = request.as_refill()
+    request = request.as_refill().as_typed("drkit", "restore", "--kubeconfig", str(kubeconfig.absolute()))
     check_options(request)
     refill = rebuilt_cluster.inspect_cluster(site, kubeconfig.absolute(), reporter)
 

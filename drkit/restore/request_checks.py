@@ -61,8 +61,8 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
 def check_refill_options(request: RestoreRequest, *, has_kubeconfig: bool) -> None:
     """Raise ``UsageError`` for an option of ``drkit restore`` that needs ``--kubeconfig``, or does not go with it."""
     if not has_kubeconfig:
-        if request.no_save and request.target != LIVE_TARGET:
-            raise UsageError("--no-save needs --kubeconfig")
+        if request.no_save and not request.only and request.target != LIVE_TARGET:
+            raise UsageError("--no-save needs --kubeconfig or --only")
         return
 
     if request.target or request.only or request.mode or request.namespaces:

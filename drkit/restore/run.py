@@ -168,8 +168,11 @@ def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreReque
     """Ask before overwriting data, and before the options in ``given`` end the old cluster. Declining raises."""
     if plan.request.refill:
         confirm("this continues the restore into the rebuilt cluster, which overwrites its current data")
-    elif plan.policies.swaps_live_data:
+    elif plan.policies.swaps_live_data and not plan.request.no_save:
         confirm(f"this continues the undo of {', '.join(plan.request.only)}, which overwrites the current data")
+    elif plan.request.no_save:
+        sources = ", ".join(plan.request.only)
+        confirm(f"the backup overwrites what {plan.target} has of {sources}, which is lost for good")
     elif plan.overwrites and plan.policies.existing_data is ExistingData.PROTECT:
         confirm(f"the backup of {', '.join(plan.overwrites)} overwrites the current data on {plan.target}")
 

@@ -28,9 +28,9 @@ from drkit.common.values import Ref, Value
 from drkit.interfaces.restorer import CreatedTable, RestoredTable
 from drkit.restore.assess_plan import assess_plan, require_ready
 from drkit.restore.attempt import start_attempt
-from drkit.restore.live_changes import LiveData, list_changes, removal_commands
+from drkit.restore.live_changes import LiveData, find_live_data, list_changes, overwritten_by, removal_commands
 from drkit.restore.open_backups import Backups
-from drkit.restore.prepare import Preparation, build_first_plan, plan_restore, prepare, recovering
+from drkit.restore.prepare import Preparation, build_first_plan, plan_restore, plan_with_recovery, prepare, recovering
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.report import RestoreReport
 from drkit.restore.resolve_request import sources_with_items
@@ -41,7 +41,7 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.executor import run_without_journal
 from drkit.steps.plan_contents import PlannedChange, PlannedSource
 from drkit.steps.policies import Operation
-from drkit.steps.request import LATEST, RestoreRequest
+from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.restore_summaries import restore_time
 from drkit.target.live_objects import AlsoDeleted, MissingFromBackup
 from drkit.vault.points.archive_names import point_time
@@ -81,10 +81,14 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
     Args:
         approve: shows the changes, and raises to decline them. It may be called twice.
     """
-    preparation = prepare(site, request, Operation.UNDO, reporter)
+    preparation = _prepare_undo(site, request, reporter)
     if preparation.request.table:
         return _restore_table(preparation)
     return run_undo(site, preparation, approve)
+
+
+def _prepare_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> Preparation:
+    return prepare(site, request.as_typed("drkit", "undo", *request.only), Operation.UNDO, reporter)
 
 
 def run_undo(site: Site, preparation: Preparation, approve: Callable[[UndoPreview], None]) -> UndoResult:
@@ -145,7 +149,7 @@ def _is_server(created: Ref, plan: RestorePlan) -> bool:
 
 def preview_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> UndoPreview:
     """Return what ``undo`` would ask to approve, or raise what it would raise."""
-    preparation = prepare(site, request, Operation.UNDO, reporter)
+    preparation = _prepare_undo(site, request, reporter)
     if preparation.request.table:
         return _preview_table(preparation.backups, preparation.plan)
 
@@ -165,18 +169,19 @@ def selects_table(site: Site, request: RestoreRequest) -> bool:
 def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPreview]:
     """Return the plan and its changes.
 
-    A source may need an object that was deleted with it, as a volume needs its claim. If the request is for one entire
-    source, the plan grows to include that object. Otherwise ``AlsoDeleted`` asks the user to name it. If the chosen
-    backup does not have such an object, the search starts again, for the last backup that has it.
+    A source may need an object that was deleted with it, as a volume needs its claim. The plan then grows to include
+    that object. Only for single files does ``AlsoDeleted`` ask the user to restore it. If the chosen backup does not
+    have such an object, the search starts again, for the last backup that has it.
     """
     backups = preparation.backups
     request = preparation.request
     plan = preparation.plan
 
     try:
+        plan = _with_live_data(backups, plan)
         return plan, _preview(backups, plan)
     except AlsoDeleted as error:
-        if request.paths or len(plan.sources) > 1:
+        if request.paths or error.selector in request.only:
             raise
         _log.info("also restoring %s: the requested data needs it, and it was deleted too", error.selector)
         selector = error.selector
@@ -190,6 +195,15 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
     return _compare_with_live(Preparation(backups, request, build_first_plan(backups, request)))
 
 
+def _with_live_data(backups: Backups, plan: RestorePlan) -> RestorePlan:
+    """Plan again with what the live cluster has. A refill has made a survey of its own."""
+    if plan.mode is not RestoreMode.PARTIAL or plan.request.refill:
+        return plan
+
+    found = find_live_data(backups, plan)
+    return plan_with_recovery(backups, plan.request.replace(found=found)) if found else plan
+
+
 def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
     """Compare the plan with the live cluster and return its changes, or raise the first reason to refuse it."""
     require_ready(backups, plan)
@@ -199,7 +213,10 @@ def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
     assessment = assess_plan(backups, plan)
     assessment.raise_first_refusal()
 
-    live_warnings = (line.description for line in lines if line.is_warning)
+    live_warnings = [line.description for line in lines if line.is_warning]
+    if plan.request.no_save and (lost := overwritten_by(changes)):
+        live_warnings.append(f"not saved, and lost for good: what the cluster has now of {', '.join(lost)}")
+
     warnings = (*plan.warnings, *assessment.recoveries, *_describe_earlier_saves(backups, plan), *live_warnings)
     return UndoPreview(sources=plan.sources, changes=changes, warnings=tuple(dict.fromkeys(warnings)))
 

@@ -98,7 +98,7 @@ class Step(Value):
     prepares_retry: ClassVar[bool] = False
     """A later restore of the step's sources needs what it creates, so it gets one try even with ``--give-up``."""
     retry_options: ClassVar[str] = ""
-    """The options with which a later restore replaces what this step has left half done: ``" --volumes backup"``."""
+    """The options with which a later restore replaces what this step has left half done: ``" --no-save"``."""
     loads_source: ClassVar[bool] = False
     """After this step, the target has ``source`` as one particular vault has stored it."""
     starts_pods: ClassVar[bool] = False
@@ -426,13 +426,30 @@ class RestoreContext:
 
     def retry_command(self, source: str, *, selector: str = "") -> str:
         """Return the command that restores one of the plan's sources, or the part ``selector``, into the cluster."""
-        time_option = self._time_option(source)
         selector = selector or source
         if self.policies.swaps_live_data:
-            return self._undo_command(selector) + time_option
+            return self.undo_command([selector])
 
-        renames = "".join(f" --namespace {old}={new}" for old, new in self.request.namespaces)
-        return f"drkit restore --to {self.plan.target}{time_option} --only {shlex.quote(selector)}{renames}"
+        words = ["--only", selector]
+        for path in self.request.paths:
+            words += ["--path", path]
+        for old, new in self.request.namespaces:
+            words += ["--namespace", f"{old}={new}"]
+
+        return f"drkit restore --to {self.plan.target}{self._time_option(source)} {shlex.join(words)}"
+
+    def undo_command(self, selectors: Sequence[str]) -> str:
+        """Return the undo of some of the plan's sources or objects. It changes no more than the request does."""
+        request = self.request
+        first = selectors[0]
+        words = [f"{first}:{path}" for path in request.paths] or list(selectors)
+        if request.new_name:
+            words += ["--as", request.new_name]
+        if request.keep_added or not self.policies.swaps_live_data:
+            words.append("--keep-added")
+
+        source = next((name for name in self.sources if f"{first}/".startswith(f"{name}/")), "")
+        return shlex.join(["drkit", "undo", *words]) + (self._time_option(source) if source else "")
 
     def _time_option(self, source: str) -> str:
         if self.sources[source].vault == RECOVERED:  # no vault lists such a point, so --point would not find it
@@ -440,13 +457,6 @@ class RestoreContext:
 
         point = self.plan.point_of(source)
         return "" if point == LATEST else f" --point {point}"
-
-    def _undo_command(self, source: str) -> str:
-        arguments = [f"{source}:{path}" for path in self.request.paths] or [source]
-        if self.request.new_name:
-            arguments += ["--as", self.request.new_name]
-
-        return shlex.join(["drkit", "undo", *arguments])
 
 
 @dataclass(kw_only=True)

@@ -67,7 +67,7 @@ class DataLocation:
     server: Ref | None = None
     """The workload in whose pod a dump is loaded."""
     clients: tuple[Ref, ...] = ()
-    """The workloads that were connected before an undo stopped them, each as its namespace and ``KIND/NAME``."""
+    """Further workloads that an undo has found to use the data, each as its namespace and ``KIND/NAME``."""
 
     @property
     def namespace(self) -> str:
@@ -92,8 +92,6 @@ class PlannedChange:
     overwrites: str = ""
     """The live data that would be lost, such as ``database/shop``. Its source is saved first. Empty saves nothing."""
     _: KW_ONLY
-    needs_pods: bool = False
-    """That data cannot be found once its pods are stopped."""
     creates: Ref | None = None
     """The namespace of a new object, and its ``KIND/NAME`` for kubectl."""
     is_warning: bool = False

@@ -49,7 +49,6 @@ class Refill(Value):
     """For each of them that is an existing Secret, the keys that get the backup's values. The rest of it stays."""
     host_path_nodes: dict[str, str] = {}
     """The node that gets each ``hostPath``, by source."""
-    empty_host_paths: tuple[str, ...] = ()
     used_data: dict[str, str] = {}
     """The sources whose place in the cluster has data that is not new, each with the evidence."""
     warnings: tuple[str, ...] = ()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -16,6 +17,7 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Timestamp, Value
 from drkit.config.model import Config
 from drkit.config.sections import Target
+from drkit.steps.found_data import FoundData
 from drkit.steps.policies import Operation, Policies, decide_policies
 from drkit.steps.refill import REFILL_TARGET, Refill
 
@@ -104,7 +106,7 @@ class RestoreRequest(Value):
     new_name: str = ""
     """The name under which an undo restores its one database or table beside the live one."""
     no_save: bool = False
-    """An undo does not save what it overwrites."""
+    """What is overwritten in a running cluster is not saved."""
     keep_added: bool = False
     """An undo keeps the files and objects that were added since the backup."""
     is_revert: bool = False
@@ -112,6 +114,10 @@ class RestoreRequest(Value):
     is_before_loss: bool = False
     """``at`` is not the user's: it is when a lost namespace or Cluster was created again. The WAL may end earlier."""
 
+    command: str = ""
+    """An undo or a refill as the user has typed it, for the hints that repeat it."""
+    found: dict[str, FoundData] = {}
+    """What an undo has found in the live cluster, by source."""
     refill: Refill | None = None
     """The cluster that the user's own tools have rebuilt, once a refill has looked at it."""
 
@@ -127,8 +133,34 @@ class RestoreRequest(Value):
 
     @property
     def kept_sources(self) -> set[str]:
-        """The sources that a refill does not load, because the user prefers the data that the cluster has."""
-        return set(self.refill.used_data) if self.refill and self.volumes == KEEP_EXISTING else set()
+        """The sources that are not loaded, because their data has survived, or the user prefers what a refill finds."""
+        if self.refill and self.volumes == KEEP_EXISTING:
+            return set(self.refill.used_data)
+        return {source for source, found in self.found.items() if found.kept}
+
+    def found_for(self, source: str) -> FoundData:
+        return self.found.get(source, FoundData())
+
+    def as_typed(self, *start: str) -> RestoreRequest:
+        """Return the request with its ``command``. Call this before names are resolved and points are chosen."""
+        options = {
+            "--at": [self.at.isoformat()] if self.at else [],
+            "--point": [] if self.point == LATEST else [self.point],
+            "--take": [f"{source}={point}" for source, point in self.take],
+            "--from-vault": [self.from_vault],
+            "--as": [self.new_name],
+            "--volumes": [self.volumes],
+            "--give-up": self.give_up,
+        }
+        words = list(start)
+        for option, values in options.items():
+            for value in filter(None, values):
+                words += [option, value]
+
+        # --no-save and --allow-data-loss accept a loss that the user has seen. A later run may have another one.
+        if self.keep_added:
+            words.append("--keep-added")
+        return self.replace(command=shlex.join(words))
 
     @property
     def has_plan_options(self) -> bool:

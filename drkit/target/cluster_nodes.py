@@ -7,23 +7,23 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import connect_node, merge_members
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.nodes import NodeView
 from drkit.config.sections import Server
-from drkit.steps.base import StepCall
-from drkit.target.admin_api import admin_api
+from drkit.steps.base import RestoreContext
 from drkit.target.machines import TargetMachines
 
 
-def connect_target_node(node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
+def connect_target_node(node_name: str, context: RestoreContext, api: KubeApi, stack: ExitStack) -> Node | None:
     """Return a lazy connection that lasts at least as long as ``stack``, or None if there is no such node.
 
     A rebuild knows its own machines. Any other restore takes the address from the journal of the target's last rebuild,
     from the configuration, or from the API server.
     """
-    machines = call.context.shared(TargetMachines)
+    machines = context.shared(TargetMachines)
     if machines.planned:  # only a rebuild plans machines
         for machine_name, name_in_cluster in machines.node_names().items():
             if name_in_cluster == node_name:
@@ -33,7 +33,7 @@ def connect_target_node(node_name: str, call: StepCall, stack: ExitStack) -> Nod
     if rebuilt_machine := machines.rebuilt_earlier().get(node_name):
         return machines.connect(node_name, rebuilt_machine)
 
-    addresses = _node_addresses(call)
+    addresses = _node_addresses(context, api)
     if node_name not in addresses:
         return None
 
@@ -43,12 +43,12 @@ def connect_target_node(node_name: str, call: StepCall, stack: ExitStack) -> Nod
     return node
 
 
-def _node_addresses(call: StepCall) -> dict[str, str]:
+def _node_addresses(context: RestoreContext, api: KubeApi) -> dict[str, str]:
     """Return the address of each node by name. The configuration takes precedence over the API server."""
-    listed_nodes = merge_members((), NodeView.read_all(admin_api(call)))
+    listed_nodes = merge_members((), NodeView.read_all(api))
     addresses = {node.name: node.address for node in listed_nodes}
 
-    target = call.context.target
+    target = context.target
     for machine in (*target.servers, *target.agents):
         if isinstance(machine, Server) and machine.address:
             addresses[machine.name] = machine.address

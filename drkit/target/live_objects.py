@@ -22,12 +22,12 @@ class AlsoDeleted(PreflightFailed):
     """A source cannot be restored, because an object that it needs was deleted too.
 
     Attributes:
-        selector: the argument of ``drkit undo`` for that object. An undo of one complete source catches the error,
-            and plans again with that object added.
+        selector: the argument of ``drkit undo`` for that object. An undo of entire sources catches the error, and
+            plans again with that object added.
     """
 
-    def __init__(self, what: str, selector: str, source: str) -> None:
-        super().__init__(f"{what} was deleted too", f"restore it with its data: drkit undo {selector} {source}")
+    def __init__(self, what: str, selector: str) -> None:
+        super().__init__(f"{what} was deleted too", f"restore that first: drkit undo {selector}")
         self.selector = selector
 
 

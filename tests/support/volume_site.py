@@ -171,8 +171,8 @@ class VolumeSite:
         return self.run(LoadVolume(claim=NAME, source=SOURCE, survived=survived), is_retry=resumed)
 
     def merge(self, path: str = ".", **request: Any) -> Any:
-        """Restore files into the volume while it is in use."""
-        return self.run(MergeFiles(claim=NAME, source=SOURCE, paths=(path,)), **request)
+        """Restore files into the volume while it is in use. What that overwrites is not saved."""
+        return self.run(MergeFiles(claim=NAME, source=SOURCE, paths=(path,)), no_save=True, **request)
 
     def run(self, step: Step, *, is_retry: bool = False, **request: Any) -> Any:
         entry = self.entry.replace(details={**self.entry.details, "node": MACHINE.old_node})

@@ -13,6 +13,7 @@ from functools import partial
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import printable
 from drkit.common.values import Ref
+from drkit.interfaces.saved_state import SavedState
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import find_target_pod, source_config
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod, find_workloads
@@ -20,7 +21,6 @@ from drkit.sources.objects.gate.keeper import is_server_held
 from drkit.steps.base import RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
-from drkit.steps.saved_state import saved_sources
 from drkit.target.live_objects import LiveObjects
 
 
@@ -61,7 +61,7 @@ class DeleteAddedData(Step):
 
     def run(self, call: StepCall) -> StepResult:
         context = call.context
-        saved_entry = context.shared(saved_sources).get(self.source)
+        saved_entry = context.shared(SavedState).entries.get(self.source)
         saved = CommandDetails.of(saved_entry) if saved_entry else CommandDetails()
 
         try:

@@ -80,7 +80,7 @@ def _keep_newer_data(draft: PlanDraft, source: SourceEntry, claims: list[Ref], r
     """Warn that a dump is not loaded over a volume that outlived the cluster, and that its other volumes stay empty."""
     draft.warn(
         f"{source.name} is not loaded: {reused_claims[0]} keeps its volume, which has newer data;"
-        f" to load it anyway, restore with --only {source.name} afterwards"
+        f" to save and replace it afterwards: drkit undo {source.name}"
     )
 
     for claim in sorted(claims):
@@ -113,7 +113,7 @@ def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, worklo
 
     if draft.policies.swaps_live_data:  # an undo, which has to stop the clients that are running
         draft.pending.offline_sources.append(source.name)
-    if draft.request.volumes == FROM_BACKUP or not draft.mode.is_rebuild:
+    if draft.request.volumes == FROM_BACKUP and draft.mode.is_rebuild:
         draft.overwrites.append(source.name)
 
     # A workload gets one dump at a time, because a load may restart its pod.

@@ -18,6 +18,7 @@ from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.command_section import CommandSourceConfig
+from drkit.interfaces.saved_state import SavedState
 from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
@@ -95,7 +96,7 @@ class LoadDump(Step):
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         """Yield what ``drkit undo`` shows before it asks. It first backs up the source that a change overwrites."""
         live = context.shared(LiveObjects)
-        exists = exists_before_undo(context, self.workload, CommandDetails.of(context.sources[self.source]).claims)
+        exists = exists_before_undo(context, self.workload)
 
         # A workload that waits at the gate for this dump needs no saving: either it is new, or an interrupted undo
         # has saved its data already.
@@ -122,14 +123,28 @@ class LoadDump(Step):
         entry = source_config(call.context, self.source, self.workload)
         plan = call.context.plan
 
-        must_start = plan.mode.is_rebuild or bool(plan.namespaces) or is_server_held(api, self.workload, self.source)
+        is_new = is_server_held(api, self.workload, self.source)
+        must_start = plan.mode.is_rebuild or bool(plan.namespaces) or is_new
         if must_start:
             pod = self._start_workload(entry, call)
         else:
             pod = find_target_pod(call, entry)
 
         require_own_storage(pod.pod, pod.data_volumes(), plan)
+        self._save_live_data(call, pod, is_new=is_new)
         return _load_and_compare(pod, call, retry)
+
+    def _save_live_data(self, call: StepCall, pod: WorkloadPod, *, is_new: bool) -> None:
+        """Make sure that the server's data is saved. Even a new server may have started on an old volume."""
+        saved = call.context.shared(SavedState)
+        is_new_copy = is_new and bool(call.context.request.namespaces)
+        if self.source in saved.entries or is_new_copy or not saved.is_required:
+            return
+
+        # Only a preset can count the records.
+        has_data = not is_new if pod.entry.commands else any(pod.count().values())
+        if has_data:
+            saved.save([self.source])
 
     def _start_workload(self, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
         """Let the workload through the gate, and wait until its database is ready."""

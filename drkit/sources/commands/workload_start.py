@@ -54,11 +54,11 @@ def name_loading_volume(call: StepCall, workload: Ref, claims: Collection[str]) 
     return ""
 
 
-def exists_before_undo(context: RestoreContext, workload: Ref, claims: Collection[str]) -> bool:
+def exists_before_undo(context: RestoreContext, workload: Ref) -> bool:
     """Return whether the live cluster has the workload. In a refill, it must also run.
 
     Raises:
-        PreflightFailed: it is missing, and the plan does not create it or would overwrite data that cannot be saved.
+        PreflightFailed: it is missing, and the plan does not create it.
     """
     live = context.shared(LiveObjects)
     namespace = workload.namespace
@@ -69,15 +69,8 @@ def exists_before_undo(context: RestoreContext, workload: Ref, claims: Collectio
         return True
 
     if namespace not in context.plan.namespaces:
-        raise PreflightFailed(f"the workload {workload} was deleted too", f"drkit undo namespace/{namespace}")
-
-    live_claims = (live.get(namespace, claim_path(Ref(namespace, name))) for name in claims)
-    has_volume = any(fields.text(claim, "spec", "volumeName") for claim in live_claims)
-    if has_volume and not context.request.no_save:
-        raise PreflightFailed(
-            f"the volume of {workload} still has its data, which cannot be saved without the workload",
-            f"restore only the objects, which keeps that data: drkit undo manifests/{namespace}",
-        )
+        hint = f"name the workload too; `drkit find {workload.name}` shows its name"
+        raise PreflightFailed(f"the workload {workload} was deleted too", hint)
 
     return False
 

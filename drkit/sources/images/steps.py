@@ -160,7 +160,7 @@ class ImportImages(Step):
 
 def _import_missing(call: StepCall, node_name: str, architecture: str, expected: set[str]) -> None:
     with ExitStack() as stack:
-        node = connect_target_node(node_name, call, stack)
+        node = connect_target_node(node_name, call.context, admin_api(call), stack)
         if node is None:
             raise RestoreFailed(f"no SSH access configured for node {node_name}")
 

@@ -87,7 +87,7 @@ class HostData:
 
 def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[HostData]:
     """Return the data of each namespace, after one command on each node. Two namespaces may share a path."""
-    mounts_by_path = _group_by_outermost_path(_application_mounts(storage))
+    mounts_by_path = _group_by_outermost_path(application_mounts(storage))
     paths = sorted({path for _, path in mounts_by_path})
     if not paths:
         return []
@@ -120,7 +120,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
     return found
 
 
-def _application_mounts(storage: ClusterStorage) -> Iterator[tuple[PurePosixPath, Mount]]:
+def application_mounts(storage: ClusterStorage) -> Iterator[tuple[PurePosixPath, Mount]]:
     """Yield the writable mounts whose objects do not show that they are something else than data."""
     for mount in storage.mounts:
         is_special = fields.text(mount.volume, "hostPath", "type") in _SPECIAL_TYPES

@@ -15,7 +15,7 @@ from drkit.config.model import Config
 from drkit.sources.inventory.exceptions import VolumeOptions, VolumeOwners, find_options
 from drkit.sources.inventory.host_paths import HostData
 from drkit.sources.inventory.storage import ClusterStorage, Mount
-from drkit.sources.volumes.claims import HostDirectory, affinity_hostnames, is_bound
+from drkit.sources.volumes.claims import HostDirectory, affinity_hostnames, is_bound, local_path
 from drkit.vault.points.applications import DataItem, Protection
 
 
@@ -80,7 +80,7 @@ class _ClaimDirectory:
 def _claim_directories(storage: ClusterStorage, skipped: Collection[Ref]) -> Iterator[_ClaimDirectory]:
     for ref, claim in storage.claims.items():
         volume = storage.volume_of(claim)
-        path = fields.text(volume, "spec", "local", "path") or fields.text(volume, "spec", "hostPath", "path")
+        path = local_path(volume)
         if not path or not is_bound(claim, volume):
             continue
 

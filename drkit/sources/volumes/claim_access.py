@@ -282,6 +282,23 @@ class HostPathAccess(ClaimAccess):
         return ""
 
 
+@dataclass(frozen=True)
+class OpenedAccess(ClaimAccess):
+    """Access to a directory that is open already."""
+
+    directory: VolumeDirectory
+
+    def node_name(self, fallback: str = "") -> str:  # noqa: ARG002 - the node is always known
+        return self.directory.node.name
+
+    @contextmanager
+    def open(self, *, writable: bool = False, preferred_node: str = "") -> Iterator[VolumeDirectory]:  # noqa: ARG002 - as above
+        yield self.directory
+
+    def storage_class(self) -> str:
+        return ""
+
+
 def _list_named(api: KubeApi, path: str, name: str) -> Iterator[Object]:
     """Have the API server select one object of a list. drkit's account may list all kinds, but not get them."""
     return list_if_served(api, f"{path}?{urlencode({'fieldSelector': f'metadata.name={name}'})}")

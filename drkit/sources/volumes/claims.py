@@ -124,28 +124,37 @@ def locate_volume(claim: Ref, claims: Mapping[Ref, Object], volumes: Mapping[str
     Raises:
         SourceFailed: the claim is missing or unbound, or its volume is a raw block device or has an invalid path.
     """
-    spec = _bound_volume(claim, claims, volumes).get("spec") or {}
+    volume = _bound_volume(claim, claims, volumes)
+    spec = volume.get("spec") or {}
     if spec.get("volumeMode") == "Block":
         raise SourceFailed(
             f"the volume of {claim} is a raw block device, which has no files",
             "dump it with the application's own tool under `command_sources`",
         )
 
-    on_node = spec.get("local") or spec.get("hostPath") or {}
-    path = str(on_node.get("path") or "")
-
-    # The type "local" can also name a disk, whose file system the kubelet mounts.
-    is_disk = "local" in spec and path.startswith("/dev/") and not path.startswith("/dev/shm/")  # noqa: S108
-    if not path or is_disk:
+    path = local_path(volume)
+    if not path:
         return None
 
     segments = set(path.strip("/").split("/"))
-    if not path.startswith("/") or path == "/" or segments & {"", ".", ".."}:
+    if not path.startswith("/") or segments & {"", ".", ".."}:
         raise SourceFailed(f"the volume of {claim} has the invalid path {path!r}")
 
     hostnames = affinity_hostnames(spec)
     node = hostnames[0] if len(hostnames) == 1 else ""
-    return VolumePath(node, path.rstrip("/"))
+    return VolumePath(node, path)
+
+
+def local_path(volume: Object) -> str:
+    """Return the directory that a PersistentVolume names on its node; empty for a volume that the kubelet mounts."""
+    spec = fields.mapping(volume, "spec")
+    path = fields.text(spec, "local", "path") or fields.text(spec, "hostPath", "path")
+
+    # The type "local" can also name a disk, whose file system the kubelet mounts.
+    is_disk = "local" in spec and path.startswith("/dev/") and not path.startswith("/dev/shm/")  # noqa: S108
+    if is_disk:
+        return ""
+    return path.rstrip("/") or path
 
 
 def _bound_volume(claim: Ref, claims: Mapping[Ref, Object], volumes: Mapping[str, Object]) -> Object:

@@ -40,6 +40,8 @@ class VolumeDetails(Details):
     """The first few files outside ``dumps`` that an application rewrote during each attempt to read them."""
     dumped_while_running: bool = False
     """Whether that happened to files in ``dumps``."""
+    saved_at: int = 0
+    """Only if an undo has saved it: it has all that is older than this time of its node, in nanoseconds since 1970."""
 
     def describe_torn_files(self) -> str:
         """Return why an application may not be able to use these files, or an empty string if nothing says so."""

@@ -6,11 +6,14 @@ write to the wrong disk.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from datetime import datetime
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from drkit.common import process, watchdog
 from drkit.common.errors import SourceFailed
+from drkit.sources.volumes.agent.protocol import STAGING
 from drkit.sources.volumes.claim_access import VolumeDirectory, parse_mount_table
 
 _PROBE_SECONDS = 60.0
@@ -26,6 +29,12 @@ cat /etc/fstab 2>/dev/null || true
 _COUNT_SCRIPT = """
 find "$1" -xdev -type f -exec stat -c %s {} + | awk '{ bytes += $1 } END { printf "%.0f %.0f", NR, bytes }'
 """
+# Prints the first entry that is no directory and passes the further tests of find.
+_FIRST_FILE_SCRIPT = f"""[ -e "$1" ] || exit 0
+cd -- "$1" && shift && find . -xdev -ignore_readdir_race \\
+    '(' -path ./lost+found -o -path ./{STAGING} ')' -prune -o ! -type d "$@" -print -quit
+"""
+_ANY_PATH_SCRIPT = 'cd -- "$1" || exit 0; shift; for path; do if [ -e "$path" ] || [ -L "$path" ]; then echo; fi; done'
 
 
 class FileCount(NamedTuple):
@@ -86,6 +95,29 @@ def count_files(directory: VolumeDirectory) -> FileCount:
         raise SourceFailed(f"{failure}: {process.tail(result.stderr)}", "check that the node has find, stat and awk")
 
     return FileCount(files=int(files), bytes=int(size))
+
+
+def has_file_before(directory: VolumeDirectory, time: datetime | None) -> bool:
+    """Return whether a volume has a file, and with ``time``, one that has not changed since. If in doubt, it has."""
+    tests = ["!", "-newerct", f"@{time.timestamp():.0f}"] if time else []
+    return _prints_anything(directory, _FIRST_FILE_SCRIPT, tests)
+
+
+def has_any_path(directory: VolumeDirectory, paths: Sequence[str]) -> bool:
+    """Return whether a volume has one of these entries, given from its root. If in doubt, it has."""
+    return _prints_anything(directory, _ANY_PATH_SCRIPT, paths)
+
+
+def _prints_anything(directory: VolumeDirectory, script: str, arguments: Sequence[str]) -> bool:
+    try:
+        with watchdog.own_deadline():
+            result = directory.node.run(
+                ["sh", "-c", script, "sh", directory.path, *arguments], deadline=_MEASURE_SECONDS
+            )
+    except process.DeadlineExceeded:
+        return True
+
+    return result.status != 0 or bool(result.stdout)
 
 
 def measure_bytes(directory: VolumeDirectory) -> int:

@@ -26,23 +26,25 @@ _OTHER_SCHEDULE = timedelta(hours=12)
 """A dump on another schedule than the volumes' may be this much older without having failed."""
 
 
-def keep_existing_data(draft: PlanDraft) -> None:
-    """Deselect the sources that a refill keeps. A dump and the files of its database would overwrite the same data."""
-    kept = draft.request.kept_sources
-    if not kept:
-        return
+def keep_existing_data(draft: PlanDraft) -> dict[str, set[str]]:
+    """Deselect the request's kept sources, and return the selected sources that each of them takes along.
 
+    A dump and the files of its database would overwrite the same data, so they are kept together.
+    """
     groups = []
     for volume in draft.selected_of_kind("volumes"):
         parts = [part.name for dump in VolumeDetails.of(volume).dumps for part in _selected_parts(draft, dump)]
         groups.append({volume.name, *parts})
 
-    while related := {name for group in groups if group & kept for name in group} - kept:
-        kept |= related
+    kept = {}
+    for source in sorted(draft.request.kept_sources):
+        names = {source}
+        while related := {name for group in groups if group & names for name in group} - names:
+            names |= related
+        kept[source] = names.intersection(draft.selected)
 
-    draft.selected = set(draft.selected) - kept
-    for name in sorted(kept):
-        draft.skip(name, "the cluster keeps its own data (--volumes existing)")
+    draft.selected = set(draft.selected).difference(*kept.values())
+    return kept
 
 
 def prefer_files_where_better(draft: PlanDraft) -> None:

@@ -73,12 +73,16 @@ class RestoredFiles(Value):
         problems: the entries that the file system refused or changed, with the reasons.
         kept: the first entries that still differ from the backup, because they were not to be replaced.
         deleted: the first entries that were deleted, because the backup does not have them.
+        excluded: the first entries that were not replaced, because a backup would leave them out.
+        unsaved: the first entries that have changed since the volume was saved. If there are any, nothing was changed.
     """
 
     files: int
     problems: list[str]
     kept: str = ""
     deleted: str = ""
+    excluded: str = ""
+    unsaved: str = ""
 
 
 class _UnpackedFiles(RestoredFiles):

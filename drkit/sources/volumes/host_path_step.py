@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import RestoreFailed
@@ -11,13 +12,12 @@ from drkit.sources.volumes.agent.protocol import STAGING
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import require_disk
-from drkit.sources.volumes.steps import MergeFiles, choose_node, has_files
+from drkit.sources.volumes.steps import MergeFiles, has_files
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP
 from drkit.target.admin_api import admin_api
 from drkit.target.cluster_nodes import connect_target_node
-from drkit.target.machines import TargetMachines
 
 
 class RestoreHostPath(MergeFiles):
@@ -35,43 +35,33 @@ class RestoreHostPath(MergeFiles):
     def describe(self) -> str:
         return f"restore {self.files} into {self.path} on its node; read them back"
 
-    def data_location(self, context: RestoreContext) -> DataLocation:  # noqa: ARG002 - the path is a field
-        return DataLocation(claims=(self.claim,), host_path=self.path)
-
-    def live_source(self, context: RestoreContext) -> str:
-        refill = context.request.refill
-        name, _, old_node = self.source.partition("@")  # a path that several nodes have is named after its node
-        return f"{name}@{refill.host_path_nodes[self.source]}" if refill and old_node else self.source
+    def data_location(self, context: RestoreContext) -> DataLocation:
+        return replace(super().data_location(context), host_path=self.path)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        refill = context.request.refill
-        if refill and self.source in refill.empty_host_paths:
-            yield PlannedChange(f"restore {self.files} into {self.path} on {refill.host_path_nodes[self.source]}")
-            return
+        node = self._chosen_node(context)
+        yield self.describe_overwrite(context, f"{self.path} on {node or 'a remaining node'}")
 
-        # Without its pods, a backup cannot tell which node's directory this is.
-        yield self.describe_overwrite(context, needs_pods=True)
+    def _chosen_node(self, context: RestoreContext) -> str:
+        """Return the node that a refill or an undo has chosen, or an empty string."""
+        request = context.request
+        return request.refill.host_path_nodes[self.source] if request.refill else request.found_for(self.source).node
 
     @contextmanager
     def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
-        details = VolumeDetails.of(call.source)
-        nodes = inventory.list_nodes(admin_api(call))
-        successor = call.context.shared(TargetMachines).successors().get(details.node, details.node)
-        refill = call.context.request.refill
-        node_name = refill.host_path_nodes[self.source] if refill else choose_node(nodes, successor)
+        api = admin_api(call)
+        node_name = self._chosen_node(call.context) or self.preferred_node(call, inventory.list_nodes(api))
+        is_unpinned = VolumeDetails.of(call.source).is_unpinned
 
         with ExitStack() as connections:
-            node = connect_target_node(node_name, call, connections)
+            node = connect_target_node(node_name, call.context, api, connections)
             if node is None:
                 raise RestoreFailed(f"no SSH access configured for node {node_name}")
 
             node.pipe(["mkdir", "-p", "--", self.path], (), size=0)
-            directory = VolumeDirectory(node=node, path=self.path)
+            directory = VolumeDirectory(node=node, path=self.path, is_unpinned=is_unpinned)
             require_disk(directory)
             yield directory
-
-        if details.is_unpinned and len(nodes) > 1:
-            call.warn(f"{self.source} is a hostPath with its files only on {node_name}: pin its pods to that node")
 
     def preferred_side(self, call: StepCall, directory: VolumeDirectory) -> str:
         """Prefer the backup in an empty directory, which then also gets its old owner and mode."""

@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator, Mapping, Sequence
+import shlex
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from drkit.common.text_format import format_duration, printable_name
 from drkit.common.values import Ref
@@ -30,11 +32,14 @@ from drkit.sources.volumes.dumped_files import (
 )
 from drkit.sources.volumes.files import is_within, list_volume_files, unpack_files
 from drkit.sources.volumes.host_path_step import RestoreHostPath
+from drkit.sources.volumes.live_volumes import find_live_volumes
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.storage_classes import check_storage
 from drkit.sources.volumes.survey import survey_volumes
+from drkit.sources.volumes.surviving_steps import KeepData, ReuseVolume
 from drkit.sources.volumes.survivors import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
 from drkit.steps.base import RestoreContext
+from drkit.steps.found_data import FoundData
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.refill import Refill
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
@@ -54,8 +59,11 @@ class VolumeRestorer(Restorer):
     def survey(self, context: RestoreContext, refill: Refill) -> Refill:
         return survey_volumes(context, refill)
 
+    def find_live(self, context: RestoreContext) -> dict[str, FoundData]:
+        return find_live_volumes(context)
+
     def narrow(self, draft: PlanDraft) -> None:
-        keep_existing_data(draft)
+        _plan_survivors(draft, keep_existing_data(draft))
         prefer_files_where_better(draft)
 
     def plan(self, draft: PlanDraft) -> None:
@@ -99,6 +107,45 @@ class VolumeRestorer(Restorer):
             extraction.warn(f"{source.name} was {torn}")
         for problem in restored.problems:
             extraction.warn(f"{source.name}: {printable_name(problem)}")
+
+
+def _plan_survivors(draft: PlanDraft, kept: Mapping[str, Collection[str]]) -> None:
+    """Add the steps that keep surviving data. ``kept`` is the result of ``keep_existing_data``."""
+    request = draft.request
+    if request.refill:
+        for name in sorted({name for names in kept.values() for name in names}):
+            draft.skip(name, "the cluster keeps its own data (--volumes existing)")
+        return
+
+    for source, found in request.found.items():
+        draft.warn(*found.warnings)
+        if found.old_volume:
+            claim = Ref.parse(source.removeprefix("volumes/"))
+            draft.pending.claims.append(claim)
+            draft.add(RestorePhase.PAUSE, ReuseVolume(claim=claim, volume=found.old_volume))
+
+    sources_by_data: dict[str, set[str]] = defaultdict(set)
+    for source, names in kept.items():
+        sources_by_data[request.found[source].kept].update(names)
+
+    for data, names in sources_by_data.items():
+        draft.add(RestorePhase.PAUSE, KeepData(data=data, replace_command=_undo_of(draft, sorted(names))))
+
+
+def _undo_of(draft: PlanDraft, sources: Sequence[str]) -> str:
+    """Return the undo that loads the planned backups of these sources; empty if there are none."""
+    if not sources:
+        return ""
+
+    points = {draft.points[name] for name in sources}
+    if len(points) == 1:
+        options = ["--point", *points]
+    else:
+        options = [word for name in sources for word in ("--take", f"{name}={draft.points[name]}")]
+
+    if draft.request.keep_added:
+        options.append("--keep-added")
+    return shlex.join(["drkit", "undo", *sources, *options])
 
 
 def _plan_old_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:
@@ -220,17 +267,17 @@ def _name_files_older_than_databases(draft: PlanDraft) -> None:
 
 def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, step: MergeFiles) -> None:
     request = draft.request
-    draft.add(phase, step)
+    found = request.found_for(source.name)
+    draft.add(phase, step.replace(leave_out=(*step.leave_out, *found.inner_volumes)))
 
-    # An undo stops the workloads of a volume, unless it restores only some paths. But an application would go on
-    # using the SQLite database that it has open.
-    has_database = any(is_within(path, request.paths or ["."]) for path in VolumeDetails.of(source).sqlite)
-    if request.policies.swaps_live_data and (has_database or not request.paths):
+    # An undo stops the workloads of a volume, unless it only adds missing files. But an application would go on using
+    # a deleted SQLite database that it has open.
+    has_database = any(is_within(path, request.paths) for path in VolumeDetails.of(source).sqlite)
+    only_adds_files = bool(request.paths) and not (found.has_named_paths or has_database)
+    if request.policies.swaps_live_data and not only_adds_files:
         draft.pending.offline_sources.append(source.name)
-    if request.volumes == FROM_BACKUP:
+    if request.volumes == FROM_BACKUP and draft.mode.is_rebuild:
         draft.overwrites.append(source.name)
-        if has_database and not (request.policies.swaps_live_data or draft.mode.is_rebuild):
-            draft.warn(f"{source.name} has an SQLite database: stop its application first, or use drkit undo")
 
 
 def _warn_of_empty_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:

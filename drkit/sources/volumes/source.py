@@ -24,7 +24,7 @@ from drkit.common.values import Ref, Value
 from drkit.config.volume_section import VolumeHooks
 from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall
 from drkit.sources.volumes.agent_session import AgentLocation, AgentTask
-from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, VolumeDirectory
+from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, OpenedAccess, VolumeDirectory
 from drkit.sources.volumes.claims import HostDirectory
 from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
 from drkit.sources.volumes.disk import count_files, measure_bytes, require_disk
@@ -47,6 +47,7 @@ class StoredVolume(Value):
 
     Attributes:
         listing: the digest by which the next backup recognizes the volume as unchanged; empty if it cannot.
+        started: when the agent began to list the volume, in nanoseconds since 1970 on its node.
         added: the bytes that were new to the repository.
         unreadable: the files that are missing from the archive, with the reasons.
         was_quiet: whether files were at most added or appended to, so that reading them again would gain nothing.
@@ -57,6 +58,7 @@ class StoredVolume(Value):
     listing: str
     files: int = Field(ge=0)
     bytes: int = Field(ge=0)
+    started: int = 0
     added: int = 0
     caches: list[str]
     sqlite: list[str] = []
@@ -258,6 +260,26 @@ class ClaimSource(LinkedSource):
         if details.copied_while_running:
             texts.append(f"{details.describe_torn_files()}; {QUIET_HINT}")
         return details.replace(warnings=[f"{self.name}: {text}" for text in texts])
+
+
+@dataclass(frozen=True)
+class OpenedVolume(ClaimSource):
+    """The directory that a restore has opened to write to it. It is read as it is, without looking for it again."""
+
+    _: KW_ONLY
+    directory: VolumeDirectory
+
+    @property
+    def access(self) -> ClaimAccess:
+        return OpenedAccess(self.api, self.claim, self.node, self.directory)
+
+    def reason_to_omit(self) -> str:
+        return ""
+
+    def _describe(
+        self, stored: StoredVolume, directory: VolumeDirectory, storage_class: str, warnings: list[str]
+    ) -> VolumeDetails:
+        return super()._describe(stored, directory, storage_class, warnings).replace(saved_at=stored.started)
 
 
 def _require_room(call: TransferCall, directory: VolumeDirectory) -> None:

@@ -18,10 +18,12 @@ from typing import Any, TypeVar
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.nodes import inventory
-from drkit.common.errors import PreflightFailed, PrerequisiteRefused, RestoreFailed, SourceFailed
+from drkit.common.errors import PrerequisiteRefused, RestoreFailed
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
+from drkit.interfaces.saved_state import OpeningStep, SavedState
+from drkit.sources.volumes.agent.protocol import as_pattern
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.claims import VOLUMES, claim_key
@@ -29,17 +31,17 @@ from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import require_disk
 from drkit.sources.volumes.files import RestoredFiles, archive_arguments, open_repository, spellings
 from drkit.sources.volumes.node_agent import NodeAgent
+from drkit.sources.volumes.source import OpenedVolume
 from drkit.sources.volumes.storage_waits import awaiting_storage
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.policies import ExistingData
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.steps.results import StepResult
-from drkit.steps.saved_state import saved_sources
 from drkit.target.admin_api import admin_api
 from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.infrastructure import Infrastructure
-from drkit.target.live_objects import AlsoDeleted, LiveObjects
+from drkit.target.live_objects import LiveObjects
 from drkit.target.machines import TargetMachines
 from drkit.vault.connection_budget import RESTORE_TRANSFER_SLOTS
 
@@ -72,28 +74,31 @@ class _ClaimStep(Step):
 
     claim: Ref
     leave_out: tuple[str, ...] = ()
-    """The paths of a database that is restored from its dump instead."""
+    """The paths of a database that is restored from its dump instead, and of the other volumes in this one."""
 
     @property
     def subject(self) -> str:
         return str(self.claim)
 
-    def data_location(self, context: RestoreContext) -> DataLocation:  # noqa: ARG002 - the claim is a field
-        return DataLocation(claims=(self.claim,))
+    def data_location(self, context: RestoreContext) -> DataLocation:
+        return DataLocation(claims=(self.claim,), clients=context.request.found_for(self.source).other_writers)
+
+    def preferred_node(self, call: StepCall, nodes: list[Object]) -> str:
+        """Return the node that gets the files, unless the volume is pinned to another one."""
+        old_node = VolumeDetails.of(call.source).node
+        successor = call.context.shared(TargetMachines).successors().get(old_node, old_node)
+        return choose_node(nodes, call.context.request.found_for(self.source).node or successor)
 
     @contextmanager
     def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
         """Yield the claim's directory, after provisioning and mounting its volume if necessary."""
         api = admin_api(call)
         machines = call.context.shared(TargetMachines)
-        old_node = VolumeDetails.of(call.source).node
-
-        nodes = inventory.list_nodes(api)
-        successor = machines.successors().get(old_node, old_node)
-        preferred_node = choose_node(nodes, successor)
+        preferred_node = self.preferred_node(call, inventory.list_nodes(api))
 
         with ExitStack() as connections, ExitStack() as mount:
-            access = ClaimAccess(api, self.claim, cache(lambda name: connect_target_node(name, call, connections)))
+            connect = cache(lambda name: connect_target_node(name, call.context, api, connections))
+            access = ClaimAccess(api, self.claim, connect)
 
             with awaiting_storage(
                 api, call.context, self.claim.namespace, lambda claim: claim_key(claim) == self.claim
@@ -137,6 +142,11 @@ class _ClaimStep(Step):
             )
             return agent.run(lambda _: task, result)
 
+    def warn_if_unpinned(self, call: StepCall, directory: VolumeDirectory) -> None:
+        if directory.is_unpinned and len(inventory.list_nodes(admin_api(call))) > 1:
+            node = directory.node.name
+            call.warn(f"{self.source} is a hostPath with its files only on {node}: pin its pods to that node")
+
     def report_problems(self, call: StepCall, restored: RestoredFiles) -> None:
         """Report the files that could not be restored exactly. The restore continues, and ends as a partial failure."""
         for problem in restored.problems:
@@ -148,7 +158,7 @@ class LoadVolume(_ClaimStep):
     """Fills an empty volume, and reads each file back."""
 
     action = "load-volume"
-    retry_options = " --volumes backup"
+    retry_options = " --volumes backup --no-save"
     title = "provision the volume on the replacement node; extract its files there and read them back"
     loads_source = True
 
@@ -174,10 +184,7 @@ class LoadVolume(_ClaimStep):
             restored = self.run_agent(call, directory, "extract:load", RestoredFiles)
             self.report_problems(call, restored)
 
-        if directory.is_unpinned and len(call.context.plan.machines) > 1:
-            node = directory.node.name
-            call.warn(f"{self.source} is a hostPath with its files only on {node}: pin its pods to that node")
-
+        self.warn_if_unpinned(call, directory)
         admin_api(call).patch(path, _annotation_patch(LOADING_ANNOTATION, None))
         return _COMPARED
 
@@ -199,8 +206,11 @@ class LoadVolume(_ClaimStep):
         return StepResult(skipped=True)
 
 
-class MergeFiles(_ClaimStep):
-    """Restores files into a volume that has files of its own."""
+class MergeFiles(_ClaimStep, OpeningStep):
+    """Restores files into a volume that has files of its own.
+
+    The agent replaces and deletes only what has not changed since this very directory was saved.
+    """
 
     action = "merge-files"
     loads_source = True
@@ -212,91 +222,111 @@ class MergeFiles(_ClaimStep):
     def files(self) -> str:
         return ", ".join(self.paths) or "all files"
 
-    def live_source(self, context: RestoreContext) -> str:  # noqa: ARG002 - a subclass needs it
-        """Return the name under which an undo saves the files that this step overwrites."""
-        return self.source
-
     def describe(self) -> str:
         return f"restore {self.files} into the volume; read them back"
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        """Yield what ``drkit undo`` shows before it asks. It first backs up the source that a change overwrites.
+        claim = context.shared(LiveObjects).get(self.claim.namespace, claim_path(self.claim))
 
-        Raises:
-            AlsoDeleted: the claim was deleted, and is not part of the plan. The undo may then plan again with it.
-        """
-        namespace, name = self.claim
-        live = context.shared(LiveObjects)
-        claim = live.get(namespace, claim_path(self.claim))
-
-        is_deleted = claim is None or bool(fields.at(claim, "metadata", "deletionTimestamp"))
-        if is_deleted and namespace not in context.plan.namespaces:
-            selector = f"manifests/{namespace}/PersistentVolumeClaim/{name}"
-            raise AlsoDeleted(f"the claim {self.claim}", selector, self.source)
-
-        has_volume = bool(fields.text(claim, "spec", "volumeName"))
-        if not has_volume:
+        is_deleted = bool(fields.at(claim, "metadata", "deletionTimestamp"))
+        if is_deleted or not fields.text(claim, "spec", "volumeName"):
             yield PlannedChange(f"restore {self.files} into volume {self.claim}")
-            return
+        else:
+            yield self.describe_overwrite(context, f"volume {self.claim}")
 
-        # A deleted claim goes with its last pod.
-        yield self.describe_overwrite(context, needs_pods=is_deleted or self._is_found_by_pods(live.api))
-
-    def describe_overwrite(self, context: RestoreContext, *, needs_pods: bool) -> PlannedChange:
-        """Return the change to an existing volume. With ``needs_pods``, it can be saved only while its pods run."""
+    def describe_overwrite(self, context: RestoreContext, place: str) -> PlannedChange:
         effect = "added files are deleted" if context.request.deletes_added else "added files stay"
-        description = f"overwrite {self.files} in volume {self.claim}; {effect}"
-        return PlannedChange(description, overwrites=self.live_source(context), needs_pods=needs_pods)
-
-    def _is_found_by_pods(self, api: KubeApi) -> bool:
-        """Return whether only its pods show where the volume is: a hostPath that may be on any of several nodes."""
-        try:
-            _, location = ClaimAccess(api, self.claim, connect=lambda _: None).read()
-        except SourceFailed as error:
-            raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
-
-        is_unpinned = location is not None and not location.node
-        return is_unpinned and len(inventory.list_nodes(api)) > 1
+        return PlannedChange(f"overwrite {self.files} in {place}; {effect}", overwrites=self.source)
 
     def preferred_side(self, call: StepCall, directory: VolumeDirectory) -> str:  # noqa: ARG002 - a subclass needs it
-        """Return which version of a file wins if they differ. With an empty string, the agent refuses such a file.
-
-        ``--volumes`` decides. An undo always takes the backup, because it has saved the volume.
-        """
+        """Return which version of a file wins if they differ. With an empty string, the agent refuses such a file."""
         request = call.context.request
         is_protected = request.policies.existing_data is ExistingData.PROTECT
         return request.volumes if is_protected else FROM_BACKUP
 
+    @contextmanager
+    def open_source(self, call: StepCall) -> Iterator[OpenedVolume]:
+        with self.open_claim(call) as directory:
+            yield self._as_source(call, directory)
+
+    def _as_source(self, call: StepCall, directory: VolumeDirectory) -> OpenedVolume:
+        config = call.context.config
+        vault = call.source.vault
+        return OpenedVolume(
+            self.claim,
+            admin_api(call),
+            node=lambda _: directory.node,
+            directory=directory,
+            vaults=[vault] if vault in config.vaults else config.default_data_vaults,
+            exclude=[*self._exclusions(call), *map(as_pattern, self.leave_out)],
+        )
+
+    def _exclusions(self, call: StepCall) -> list[str]:
+        """Return the patterns of what the backup has left out, and of what a backup would leave out now."""
+        found = call.context.request.found_for(self.source)
+        return list(dict.fromkeys((*VolumeDetails.of(call.source).exclude, *found.exclude)))
+
     def run(self, call: StepCall) -> StepResult:
-        request = call.context.request
-
-        # What the save has left out or could not read must not be deleted.
-        live_source = self.live_source(call.context)
-        saved = call.context.shared(saved_sources).get(live_source) if request.deletes_added else None
-        is_saved = saved is not None and saved.ok
-        unsaved_patterns = VolumeDetails.of(saved).exclude if saved else []
-
         with self.open_claim(call) as directory:
             prefer = self.preferred_side(call, directory)
-            restored = self.run_agent(
-                call,
-                directory,
-                "merge:merge",
-                RestoredFiles,
-                paths=spellings(self.paths or ["."]),
-                exclude=[*VolumeDetails.of(call.source).exclude, *unsaved_patterns],
-                prefer=prefer,
-                exact=is_saved,
-            )
 
+            restored = self._merge(call, directory, prefer)
+            if restored.unsaved:
+                _log.info("saving %s now: no saved point has %s", self.source, restored.unsaved)
+                call.context.shared(SavedState).save([self.source], [self._as_source(call, directory)])
+                restored = self._merge(call, directory, prefer)
+
+            if restored.unsaved:
+                raise RestoreFailed(
+                    f"{self.source} was not changed, because a program still writes to it:"
+                    f" {printable_name(restored.unsaved)}",
+                    f"stop that program, which may run on {directory.node.name} itself",
+                )
+
+        self.warn_if_unpinned(call, directory)
+        self._report(call, restored, keeps_changed_files=prefer == KEEP_EXISTING)
+        return StepResult(unverified=bool(restored.kept) and prefer == KEEP_EXISTING)
+
+    def _merge(self, call: StepCall, directory: VolumeDirectory, prefer: str) -> RestoredFiles:
+        saved = call.context.shared(SavedState)
+        entry = saved.entries.get(self.source)
+        details = VolumeDetails.of(entry) if entry else VolumeDetails()
+
+        # Each pod has its own mount of a network volume. With the time 0, every file counts as changed since.
+        is_same_directory = directory.is_mount or (details.node, details.path) == (directory.node.name, directory.path)
+        saved_at = details.saved_at if is_same_directory else 0
+
+        return self.run_agent(
+            call,
+            directory,
+            "merge:merge",
+            RestoredFiles,
+            paths=spellings(self.paths or ["."]),
+            exclude=self._exclusions(call),
+            prefer=prefer,
+            exact=call.context.request.deletes_added and not self._is_partly_saved(call),
+            saved_at=saved_at if saved.is_required else None,
+        )
+
+    def _is_partly_saved(self, call: StepCall) -> bool:
+        entry = call.context.shared(SavedState).entries.get(self.source)
+        return entry is not None and not entry.ok
+
+    def _report(self, call: StepCall, restored: RestoredFiles, *, keeps_changed_files: bool) -> None:
         self.report_problems(call, restored)
         call.note(f"{self.source}: files restored: {restored.files}")
 
         if restored.deleted:
             call.note(f"{self.source}: deleted what was added since the backup: {printable_name(restored.deleted)}")
 
-        keeps_changed_files = prefer == KEEP_EXISTING
-        if restored.kept and saved and not is_saved:
+        if restored.excluded:
+            call.partial(
+                f"files of {self.source}",
+                reason=f"backups now leave them out, so they were not saved: {printable_name(restored.excluded)}",
+                retry=f"name each one: {call.context.retry_command(self.source, selector=f'{self.source}:PATH')}",
+            )
+
+        if restored.kept and call.context.request.deletes_added and self._is_partly_saved(call):
             call.partial(
                 f"the deletion of the files that were added to {self.source}",
                 reason=f"not all files could be saved; kept: {printable_name(restored.kept)}",
@@ -305,8 +335,6 @@ class MergeFiles(_ClaimStep):
         elif restored.kept:
             change = "added or changed" if keeps_changed_files else "added"
             call.warn(f"{self.source}: kept what was {change} since the backup: {printable_name(restored.kept)}")
-
-        return StepResult(unverified=bool(restored.kept) and keeps_changed_files)
 
 
 class ReattachVolumes(Step):

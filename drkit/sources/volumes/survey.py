@@ -15,7 +15,6 @@ from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
-from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.text_format import format_size
 from drkit.common.values import Ref
@@ -23,23 +22,16 @@ from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
-from drkit.sources.volumes.claims import HOST_PATH_PREFIX, VOLUMES, host_path_volumes, node_names
+from drkit.sources.volumes.claims import HOST_PATH_PREFIX, VOLUMES, host_path_volumes, local_path, node_names
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.steps import choose_node, has_files
+from drkit.sources.volumes.disk import has_file_before, measure_bytes
+from drkit.sources.volumes.steps import choose_node
 from drkit.steps.base import RestoreContext
 from drkit.steps.refill import Refill
 from drkit.target.live_objects import LiveObjects
 
 FIRST_START_BYTES = 100 * 1024**2
 """Up to this size, files may come from a first start, however small the backup is."""
-_PROBE_SECONDS = 300.0
-
-# Prints "old" if a file was last changed before a time, or else the size in KiB. No program can set that time back.
-_PROBE_SCRIPT = """
-[ -e "$1" ] || { echo 0; exit; }
-cd -- "$1" && old=$(find . -xdev -ignore_readdir_race -type f ! -newerct "@$2" -print -quit) || exit 1
-if [ -n "$old" ]; then echo old; else du -skx . | cut -f 1; fi
-"""
 
 
 def survey_volumes(context: RestoreContext, refill: Refill) -> Refill:
@@ -47,7 +39,6 @@ def survey_volumes(context: RestoreContext, refill: Refill) -> Refill:
     storage = _NewStorage(context, refill)
     reasons = {}
     host_path_nodes = {}
-    empty_host_paths = []
 
     for source in (source for source in context.sources.values() if source.kind == "volumes"):
         claim = Ref.parse(source.name.removeprefix("volumes/"))
@@ -59,8 +50,6 @@ def survey_volumes(context: RestoreContext, refill: Refill) -> Refill:
         directory = storage.locate_host_path(claim.namespace, details)
         host_path_nodes[source.name] = directory.node.name
         reasons[source.name] = describe_files(directory, details, refill)
-        if _is_missing_or_empty(directory):
-            empty_host_paths.append(source.name)
 
     # A dump is loaded into its claims even if their files have no backup.
     for name, location in context.data_locations().items():
@@ -70,7 +59,6 @@ def survey_volumes(context: RestoreContext, refill: Refill) -> Refill:
 
     return refill.replace(
         host_path_nodes=host_path_nodes,
-        empty_host_paths=tuple(empty_host_paths),
         used_data=refill.used_data | {name: reason for name, reason in reasons.items() if reason},
         warnings=(*refill.warnings, *_name_surviving_volumes(context)),
     )
@@ -78,20 +66,11 @@ def survey_volumes(context: RestoreContext, refill: Refill) -> Refill:
 
 def describe_files(directory: VolumeDirectory, backup: VolumeDetails, refill: Refill) -> str:
     """Return why the files in a directory are not new, or an empty string."""
-    argv = ["sh", "-c", _PROBE_SCRIPT, "sh", directory.path, f"{refill.new_since.timestamp():.0f}"]
-    try:
-        result = directory.node.run(argv, deadline=_PROBE_SECONDS)
-    except process.DeadlineExceeded:
-        return f"its files could not be listed within {_PROBE_SECONDS:.0f} s"
-
-    answer = result.stdout.strip()
-    if answer == b"old":
+    if has_file_before(directory, refill.new_since):
         return f"it has files that were written before {format_timestamp(refill.new_since)}"
-    if not answer.isdigit():
-        return f"its files cannot be listed: {process.tail(result.stderr)}"
 
     # An empty database server has large files too, so their size says nothing.
-    size = int(answer) * 1024
+    size = measure_bytes(directory)
     is_comparable = backup.bytes > 0 and not backup.dumps
     if is_comparable and size > max(FIRST_START_BYTES, backup.bytes / 2):
         return f"it has {format_size(size)} already, and the backup has {format_size(backup.bytes)}"
@@ -147,7 +126,7 @@ class _NewStorage:
             if bound_to != claim or restorable.provisioner(volume):
                 continue
 
-            path = fields.text(spec, "local", "path") or fields.text(spec, "hostPath", "path")
+            path = local_path(volume)
             if not path:
                 return _describe_unmounted(fields.name(volume))
 
@@ -170,11 +149,6 @@ def _connect_node(context: RestoreContext, refill: Refill, name: str) -> Node:
     if isinstance(node, SshNode):
         context.stack.callback(node.close)
     return node
-
-
-def _is_missing_or_empty(directory: VolumeDirectory) -> bool:
-    is_missing = directory.node.run(["test", "!", "-e", directory.path], deadline=_PROBE_SECONDS).status == 0
-    return is_missing or not has_files(directory)
 
 
 def _describe_unmounted(volume: str) -> str:

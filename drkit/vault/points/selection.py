@@ -185,7 +185,7 @@ def select_point(
 
 
 def _incomplete_point_error(point: Point) -> PreflightFailed:
-    hint = "restore what it has with --allow-data-loss, or choose another: drkit points"
+    hint = "choose another from `drkit points`, or restore what it has with --allow-data-loss"
     if point.pruned_sources:
         hint += f"; or use the newest backup of each source at that time: --at {format_timestamp(point.created)}"
 

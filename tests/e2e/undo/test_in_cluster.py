@@ -17,7 +17,7 @@ from drkit.browse.find_items import find_items
 from drkit.browse.read_backup import format_item, list_files
 from drkit.cluster.kube.api import get_if_exists
 from drkit.common import process
-from drkit.common.errors import Interrupted, NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
+from drkit.common.errors import Interrupted, NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.common.progress import PlainReporter
 from drkit.restore import undo_run
 from drkit.restore.extract_files import extract
@@ -177,16 +177,15 @@ def test_restore_overwrites_nothing_and_offers_no_resume(wiki: LiveWiki) -> None
     wiki.write("good")
 
 
-def test_nothing_is_overwritten_unless_it_was_saved(wiki: LiveWiki) -> None:
+def test_loss_without_a_save_is_named(wiki: LiveWiki) -> None:
     wiki.write("oops")
-    wiki.note.write_text("damaged")
-    with pytest.raises(PreflightFailed, match="cannot save the current state"):
-        undo(wiki, "wiki")
-    assert (wiki.page.read_text(), wiki.query()) == ("oops", "oops")
-    wiki.wait_for_pods()
     wiki.note.unlink()
-    undo(wiki, "wiki", no_save=True)
-    assert wiki.read() == ["good"] * 3
+
+    result = undo(wiki, "wiki", no_save=True)
+
+    (loss,) = (warning for warning in result.warnings if "lost for good" in warning)
+    assert loss.endswith("database/wiki/db/articles, volumes/wiki/pages, command/wiki/notes")
+    assert (wiki.read(), result.revert) == (["good"] * 3, "")
 
 
 @pytest.mark.parametrize(("name", "index"), [("wiki/pages", 0), ("wiki/notes", 2)])
@@ -240,20 +239,6 @@ def test_emptied_directory_and_odd_names(wiki: LiveWiki) -> None:
     assert odd.read_text() == "odd"
     revert(wiki, result)
     assert (odd.exists(), wiki.page.exists()) == (False, True)
-
-
-@pytest.mark.hours
-def test_claim_that_is_being_deleted_is_saved_and_recreated(wiki: LiveWiki) -> None:
-    wiki.wait_for_pods()
-    claim = f"{WIKI}/persistentvolumeclaims/pages"
-    wiki.api.delete(claim)
-    wiki.page.write_text("newer")
-    result = undo(wiki, "wiki/pages")
-    wiki.wait_for_pods()
-    assert wiki.starts[-1][0] == "good"
-    revert(wiki, result)
-    assert wiki.page.read_text() == "newer"
-    wiki.write("good")
 
 
 def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:

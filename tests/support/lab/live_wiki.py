@@ -38,6 +38,7 @@ from tests.support.waiting import until
 
 NODE = "k3s-w1"
 WIKI = "/api/v1/namespaces/wiki"
+VOLUMES = "/api/v1/persistentvolumes"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/wiki/deployments"
 CNPG = "/apis/postgresql.cnpg.io/v1/namespaces/wiki"
 BOOTSTRAP = {"initdb": {"database": "articles", "owner": "postgres"}}
@@ -182,6 +183,8 @@ class LiveWiki:
                 pods = self.plane.objects("/api/v1/pods")
                 for claim in self.plane.objects(f"{WIKI}/persistentvolumeclaims"):
                     self._provision(claim)
+                for volume in self.plane.objects(VOLUMES):
+                    self._reclaim(volume)
                 if (cluster := get_if_exists(self.api, f"{CNPG}/clusters/db")) and "status" not in cluster:
                     self._create_instance()
                 for pod in pods:
@@ -210,17 +213,27 @@ class LiveWiki:
     def _provision(self, claim: Object) -> None:
         uid = claim["metadata"]["uid"]
         path = self.directory / fields.name(claim)
-        if claim["status"]["phase"] != "Pending" or get_if_exists(self.api, f"/api/v1/persistentvolumes/{uid}"):
+        has_volume = any(volume["spec"]["hostPath"]["path"] == str(path) for volume in self.plane.objects(VOLUMES))
+        if claim["status"]["phase"] != "Pending" or has_volume:
             return
-        shutil.rmtree(path, ignore_errors=True)
-        path.mkdir()
+
+        path.mkdir(exist_ok=True)
         spec = {
             "accessModes": ["ReadWriteOnce"],
             "capacity": {"storage": "1Gi"},
             "hostPath": {"path": str(path)},
             "claimRef": {"namespace": "wiki", "name": path.name, "uid": uid},
+            "persistentVolumeReclaimPolicy": "Delete",
         }
-        self.api.create("/api/v1/persistentvolumes", {"metadata": {"name": uid}, "spec": spec})
+        metadata = {"name": uid, "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"}}
+        self.api.create(VOLUMES, {"metadata": metadata, "spec": spec})
+
+    def _reclaim(self, volume: Object) -> None:
+        """Delete a volume with its files once its claim is deleted, as local-path does."""
+        is_released = volume["status"]["phase"] in {"Released", "Failed"}
+        if is_released and volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete":
+            shutil.rmtree(volume["spec"]["hostPath"]["path"], ignore_errors=True)
+            self.api.delete(f"{VOLUMES}/{fields.name(volume)}")
 
     def _create_instance(self) -> None:
         with self.postgres.dsn("postgres").connect() as session:

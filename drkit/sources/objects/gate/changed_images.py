@@ -49,7 +49,10 @@ def list_changed_images(
             continue
 
         selector = f"{MANIFESTS_SOURCE}/{workload}"
-        command = shlex.join(["drkit", "undo", *context.request.only, selector, "--at", format_timestamp(time)])
+        # Single files cannot be named together with an object.
+        names = [selector] if context.request.paths else [*context.request.only, selector]
+        options = ["--keep-added"] if context.request.keep_added else []
+        command = shlex.join(["drkit", "undo", *names, "--at", format_timestamp(time), *options])
         yield PlannedChange(
             f"{describe_workload(workload)} keeps {', '.join(images_now)}, although the data was written by"
             f" {', '.join(images_then)}; to take that back too: {command}",

@@ -79,6 +79,8 @@ def is_server_held(api: KubeApi, server: Ref, source: str) -> bool:
         return False
 
     pods = [pod for pod in ClusterPods(api).existing() if belongs_to(pod, server)]
+    if not pods:
+        return server not in gate.servers
     return all(gate.holds(pod) and not is_on_node(pod) for pod in pods)
 
 

@@ -11,7 +11,6 @@ A restore that is no undo stops nothing. It only keeps new pods from starting be
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -32,7 +31,6 @@ from drkit.sources.objects.gate.rebuild_steps import report_closed_gate
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.request import LATEST
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects, wait_for_deletions
@@ -90,7 +88,7 @@ class HoldDataUsers(Step):
         intact = [item for item in data if item.key not in awaited_before]
 
         # Until the first step, there is no journal from which to resume.
-        command = context.plan.resume_command if context.started else _undo_command(context)
+        command = context.plan.resume_command if context.started else context.request.command
 
         try:
             _hold(call, data, command, keeps_servers=before_save)
@@ -145,7 +143,7 @@ def _hold(call: StepCall, data: Sequence[AwaitedData], command: str, *, keeps_se
     if is_undo:
         data = _with_connected_clients(context, cluster, data, known=gate.awaits)
 
-    servers = _running_servers(context, cluster) if keeps_servers else ()
+    servers = _servers_for_save(context, cluster, data) if keeps_servers else ()
     keeper.close(gate.awaiting(data).replace(servers=servers))
 
     if is_undo:
@@ -163,7 +161,7 @@ def _with_connected_clients(
     result = []
     for item in data:
         connected = [pod for pod in cluster.existing() if _is_client(pod, addresses.get(item.source, set()))]
-        clients = {*map(workload_of, connected), *earlier_clients.get(item.key, ())}
+        clients = {*map(workload_of, connected), *item.location.clients, *earlier_clients.get(item.key, ())}
         result.append(item.replace(location=replace(item.location, clients=tuple(sorted(clients)))))
 
     return result
@@ -187,21 +185,13 @@ def _is_client(pod: Object, addresses: Collection[str]) -> bool:
     return has_own_address and is_connected and not is_part_of_database(pod)
 
 
-def _running_servers(context: RestoreContext, cluster: ClusterPods) -> tuple[Ref, ...]:
+def _servers_for_save(context: RestoreContext, cluster: ClusterPods, saved: Sequence[AwaitedData]) -> tuple[Ref, ...]:
+    """Return the servers that run or have yet to be saved. Any other one that the gate holds has no unsaved data."""
     running = [pod for pod in cluster.existing() if is_on_node(pod)]
-    return tuple(server for server in context.plan.pending.workloads if any(belongs_to(pod, server) for pod in running))
+    unsaved = {data.location.server for data in saved}
 
-
-def _undo_command(context: RestoreContext) -> str:
-    request = context.request
-    command = shlex.split(context.plan.command) if request.refill else ["drkit", "undo", *request.only]
-
-    if request.at and not request.is_before_loss:
-        command += ["--at", request.at.isoformat()]
-    elif request.point != LATEST:
-        command += ["--point", request.point]
-
-    return shlex.join(command)
+    servers = context.plan.pending.workloads
+    return tuple(server for server in servers if server in unsaved or any(belongs_to(pod, server) for pod in running))
 
 
 def _ended(gate: Gate) -> Gate:

@@ -23,6 +23,7 @@ from drkit.sources.objects.gate.data_users import claims_of, find_data_users, is
 from drkit.sources.objects.gate.database_clients import find_called_services
 from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, MissingProof, Passes, name_prefix
 from drkit.sources.objects.gate.required_pods import RequiredPods
+from drkit.sources.objects.helm_charts import expected_helm_pods, installs_application, release_namespace
 from drkit.sources.objects.restore.workloads import object_identity, selects
 
 
@@ -41,13 +42,15 @@ class PodVerdicts:
         self._cluster = cluster
         self._loaded = {data.key for data in loaded}
 
-        self.pods = [*cluster.existing(), *cluster.expected(), *gate.stopped_pods]
+        self.pods = [*cluster.existing(), *cluster.expected(), *expected_helm_pods(cluster), *gate.stopped_pods]
         self._data_users = find_data_users(cluster, self.pods, gate.awaits)
 
     def awaited_by(self, pod: Object) -> list[AwaitedData]:
         """Return the data without which a pod must not run."""
         if self._is_server(pod):
             return []
+        if installs_application(pod):
+            return self._awaited_in(release_namespace(pod))
 
         used = self._data_users.get(object_identity(pod), [])
         is_all_loaded = bool(used) and all(data.key in self._loaded for data in used)
@@ -59,6 +62,12 @@ class PodVerdicts:
 
         # A dump is loaded inside its workload, so that dump is no reason to stop it.
         return [data for data in used if not (data.location.server and belongs_to(pod, data.location.server))]
+
+    def _awaited_in(self, namespace: str) -> list[AwaitedData]:
+        """Return the data that a namespace has or uses, and that a chart's hook may need. Without a namespace: all."""
+        pods = [pod for pod in self.pods if fields.namespace(pod) == namespace]
+        used = [data for pod in pods for data in self._data_users.get(object_identity(pod), [])]
+        return [data for data in self._gate.awaits if namespace in {"", data.location.namespace} or data in used]
 
     def may_start(self, pod: Object) -> bool:
         if self._awaits_proof(pod):

@@ -32,13 +32,13 @@ from drkit.sources.objects.gate.account_permissions import (
 )
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, split_workload, workload_of
 from drkit.sources.objects.gate.tunnel_connectors import find_tunnel_connectors
+from drkit.sources.objects.helm_charts import installs_application, installs_part_of_k3s
 from drkit.sources.objects.restore.workloads import selects
 from drkit.traffic.external_dns import find_external_dns
 
 _KUBE_SYSTEM: Final = "kube-system"
 _CLUSTER_DNS: Final = Ref(_KUBE_SYSTEM, "kube-dns")
 _SERVICE_HOST: Final = re.compile(r"(?P<name>[\w-]+)\.(?P<namespace>[\w-]+)\.svc\b")
-_CHART_JOB_LABEL: Final = "helmcharts.helm.cattle.io/chart"
 _INSTALLATION_LABELS: Final = ("app.kubernetes.io/instance", "release")
 """Charts put the name of their release into one of these (Helm, "Labels and Annotations")."""
 _NEW_NODE_TAINTS: Final = ("node.kubernetes.io/not-ready", "node.cloudprovider.kubernetes.io/uninitialized")
@@ -80,8 +80,7 @@ class RequiredPods:
     def __contains__(self, pod: Object) -> bool:
         labels = fields.labels(pod)
         is_database_instance = CLUSTER_LABEL in labels and POOLER_LABEL not in labels
-        installs_chart_for_k3s = _CHART_JOB_LABEL in labels
-        if is_database_instance or installs_chart_for_k3s or self.is_component(pod):
+        if is_database_instance or installs_part_of_k3s(pod) or self.is_component(pod):
             return True
 
         if self.disrupts_rebuild(pod) or _is_scheduled(pod):
@@ -91,12 +90,12 @@ class RequiredPods:
         return looks_required and not self._attracts_users(pod)
 
     def disrupts_rebuild(self, pod: Object) -> bool:
-        """Return whether a pod would apply Git, drain nodes, or back up a cluster that is only partly restored."""
-        return service_account(pod) in self._disruptive or is_drkit_object(pod)
+        """Return whether a pod would apply Git or a chart, drain nodes, or back up a partly restored cluster."""
+        return service_account(pod) in self._disruptive or installs_application(pod) or is_drkit_object(pod)
 
     def is_component(self, pod: Object) -> bool:
         """Return whether a pod itself provides storage, DNS, a webhook or an API, or operates PostgreSQL."""
-        if _is_scheduled(pod):
+        if _is_scheduled(pod) or installs_application(pod):
             return False
         return service_account(pod) in self._accounts or any(selects(service, pod) for service in self._services)
 

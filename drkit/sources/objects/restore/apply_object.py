@@ -35,6 +35,9 @@ from drkit.sources.objects.restore.workloads import NamespacedName
 
 Digest = bytes
 
+RESERVE_FOR_CLAIM: Final = {"uid": None, "resourceVersion": None}
+"""The merge patch for a ``claimRef`` after which a released volume is bound to the next claim of that name."""
+
 _DELETE_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.2
 _MAX_SINGLE_GETS: Final = 8
@@ -377,7 +380,7 @@ def _keep_claim_of_volume(api: KubeApi, entry: ObjectEntry, desired: Object, liv
 
     if is_for_same_claim and is_retained and is_released:
         _log.info("reserving %s for its claim again: it was released since the backup", entry)
-        api.patch(entry.path, {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}})
+        api.patch(entry.path, {"spec": {"claimRef": RESERVE_FOR_CLAIM}})
         return desired
 
     return {**desired, "spec": {**desired["spec"], "claimRef": live_claim}}

@@ -20,6 +20,7 @@ from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.gitops.recreated import pause_recreated
+from drkit.sources.objects.helm_charts import ChartVersions
 from drkit.sources.objects.refill.adapt import select_for_refill
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.delay_start import IsolatedCopy
@@ -35,7 +36,7 @@ from drkit.sources.objects.restore.selection import (
 )
 from drkit.sources.volumes.storage_moves import storage_moves
 from drkit.steps.base import RestoreContext
-from drkit.steps.request import RestoreRequest
+from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.admin_api import AdminApi
 from drkit.target.live_objects import MissingFromBackup
 from drkit.target.machines import TargetMachines
@@ -109,6 +110,8 @@ class BackedUpObjects:
         self._is_open = context.request.open_network
         self.copy_filter = CopyFilter(self.namespaces)
         """Knows what a copy beside its original does not get. Valid after ``load``."""
+        self.chart_versions = ChartVersions()
+        """Valid after ``load``."""
 
         self._lock = threading.Lock()
         self._loaded: SpooledObjects | None = None
@@ -184,7 +187,7 @@ class BackedUpObjects:
         return ((kind, obj) for kind, obj in objects if obj.get("kind") in _DRKIT_WORKLOAD_KINDS)
 
     def _read_selected(self) -> Iterator[TypedObject]:
-        objects = read_objects(self._vaults, self.source, self.warnings.append)
+        objects = self.chart_versions.collect(read_objects(self._vaults, self.source, self.warnings.append))
         if self._refill and self._admin_api:
             return select_for_refill(objects, self._refill, self._admin_api.reader())
 
@@ -223,6 +226,10 @@ def admission_filter(context: RestoreContext) -> Transform:
     adapt_to_target = _target_filter(context)
 
     def admit(obj: Object) -> Object | None:
+        # A restored datastore has the finished Jobs too, so Helm does not run again.
+        if context.plan.mode is RestoreMode.MANIFESTS:
+            obj = context.shared(BackedUpObjects).chart_versions.pin(obj)
+
         moved = moves.adapt(obj)
         return None if moved is None else adapt_to_target(moved)
 

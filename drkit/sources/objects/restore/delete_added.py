@@ -14,6 +14,7 @@ from drkit.cluster.kube.api import KubeApi, list_if_served
 from drkit.cluster.kube.restorable import SKIPPED_KINDS, SkipRule
 from drkit.common.errors import KubeRefused
 from drkit.common.values import Ref
+from drkit.interfaces.saved_state import SavedState
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import exportable_kinds
@@ -22,13 +23,13 @@ from drkit.sources.objects.gate.required_pods import find_api_backends
 from drkit.sources.objects.partial_manifests import has_failed
 from drkit.sources.objects.restore.added_objects import AddedObject, find_added
 from drkit.sources.objects.restore.apply_object import with_type_meta
-from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, read_objects
+from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.cluster_managed import helm_release
+from drkit.sources.objects.restore.running_cluster import find_saved_uids
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
-from drkit.steps.saved_state import saved_sources
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects, wait_for_deletions
 
@@ -88,9 +89,8 @@ class DeleteAddedObjects(Step):
 
     def _delete_saved(self, api: KubeApi, call: StepCall, items: list[AddedObject]) -> dict[str, str]:
         context = call.context
-        saved = context.shared(saved_sources).get(MANIFESTS_SOURCE)
-        saved_objects = read_objects(context.vaults, saved, call.warn) if saved else ()
-        saved_uids = {fields.text(obj, "metadata", "uid") for _kind, obj in saved_objects}
+        saved = context.shared(SavedState).entries.get(MANIFESTS_SOURCE)
+        saved_uids = find_saved_uids(call)
 
         retry = context.retry_command(MANIFESTS_SOURCE, selector=f"{MANIFESTS_SOURCE}/{self.namespace}")
         deleted = {}

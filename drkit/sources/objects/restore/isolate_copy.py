@@ -123,7 +123,8 @@ def _prove(call: StepCall, copies: Collection[str]) -> IsolatedCopy:
     ready = [node for node in NodeView.read_all(api) if node.ready]
 
     with ExitStack() as connections:
-        nodes = {view.name: node for view in ready if (node := connect_target_node(view.name, call, connections))}
+        connected = {view.name: connect_target_node(view.name, call.context, api, connections) for view in ready}
+        nodes = {name: node for name, node in connected.items() if node}
         prove_copy(api, nodes, copies)
 
         # An agent must not choose the image of other nodes' pods.

@@ -12,12 +12,12 @@ from typing import Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, get_if_exists, list_if_served
 from drkit.common.waiting import poll_with_backoff
+from drkit.sources.objects.helm_charts import HELM_CHARTS
 from drkit.sources.objects.restore.cluster_managed import K3sComponents, parse_k3s_components
 from drkit.sources.objects.restore.selection import ObjectEntry
 from drkit.sources.volumes.claims import is_bound
 
 _ADDONS: Final = "/apis/k3s.cattle.io/v1/addons"
-_CHARTS: Final = "/apis/helm.cattle.io/v1/helmcharts"
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _NAMESPACES: Final = "/api/v1/namespaces"
 
@@ -33,7 +33,7 @@ The volume controller often loses a race with its own update of a new volume, an
 def read_k3s_components(api: KubeApi) -> K3sComponents:
     """Return the addons and packaged charts that k3s has deployed."""
     addons = list(list_if_served(api, _ADDONS))
-    charts = list(list_if_served(api, _CHARTS))
+    charts = list(list_if_served(api, HELM_CHARTS.path))
     return parse_k3s_components(addons, charts)
 
 

@@ -8,20 +8,22 @@ undo shows before it asks, and ``waiting_for_data`` leaves out the objects that 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from drkit.cluster.kube import fields, object_diff, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.cluster.kube.object_diff import FieldChange
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
+from drkit.interfaces.saved_state import SavedState
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS
+from drkit.sources.objects.helm_charts import HELM_CHARTS
 from drkit.sources.objects.restore import readiness
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.apply_object import keeps_added_fields, with_fixed_fields
-from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, entire_namespaces
+from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, entire_namespaces, read_objects
 from drkit.sources.objects.restore.cluster_managed import managed_reason
 from drkit.sources.objects.restore.secret_passwords import describe_lone_passwords
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
@@ -35,22 +37,27 @@ _AUTOSCALER_MANAGERS = frozenset({"kube-controller-manager", "k3s"})
 _DATABASE_CHANGING_KINDS = frozenset({*APPLIED_AFTER_LOAD, (POOLERS.group, POOLERS.kind)})
 
 
-def waiting_for_data(api: KubeApi, context: RestoreContext, admit: Transform) -> Transform:
+def waiting_for_data(api: KubeApi, call: StepCall, admit: Transform) -> Transform:
     """Return a transform that leaves a missing CloudNativePG Cluster to a later step.
 
-    The same goes for the objects that would change a database before it is loaded.
+    The same goes for the objects that would change a database before it is loaded. A HelmChart that is written, and
+    so runs Helm again, gets the version of the backup.
 
     Args:
         admit: adapts an object to the target. Like the result, it returns None for an object that is not applied.
     """
-    pending = context.plan.pending
+    pending = call.context.plan.pending
+    versions = call.context.shared(BackedUpObjects).chart_versions
+    differing = [difference.entry for difference in find_final_differences(call)]
+    written = {Ref(entry.namespace, entry.name) for entry in differing if entry.kind.kind == HELM_CHARTS.kind}
+
     missing = [cluster for cluster in pending.clusters if get_if_exists(api, CLUSTERS.object_path(*cluster)) is None]
 
     def transform(obj: Object) -> Object | None:
         is_missing_cluster = _is_cluster(obj) and fields.namespaced_name(obj) in missing
         if is_missing_cluster or follows_databases(obj, pending):
             return None
-        return admit(obj)
+        return admit(versions.pin(obj) if fields.namespaced_name(obj) in written else obj)
 
     return transform
 
@@ -136,6 +143,7 @@ def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
             _source, _namespace, kind_and_name = entry.selector.split("/", maxsplit=2)
             yield PlannedChange(f"create {entry}{remark}", creates=Ref(entry.namespace, kind_and_name))
         else:
+            _refuse_deletion_of_volumes(entry, desired, live)
             description = f"revert {entry}: {join_truncated(paths, _MAX_LISTED_FIELDS)}"
             yield PlannedChange(description, overwrites=_selector_to_revert(context, entry))
 
@@ -150,6 +158,24 @@ def _refuse_managed(context: RestoreContext, entry: ObjectEntry, reason: str) ->
         raise PreflightFailed(message, "change the manifest or the chart from which the cluster deploys it")
 
     return PlannedChange(message, is_warning=True)
+
+
+def _refuse_deletion_of_volumes(entry: ObjectEntry, desired: Object, live: Object) -> None:
+    """Raise ``PreflightFailed`` if Kubernetes would answer the revert of an object by deleting a volume."""
+    policy = fields.text(desired, "spec", "persistentVolumeClaimRetentionPolicy", "whenScaled")
+    replicas = fields.integer(desired, "spec", "replicas")
+    if policy == "Delete" and replicas < fields.integer(live, "spec", "replicas") and not _is_autoscaled(live):
+        raise PreflightFailed(
+            f"the backup scales {entry} down, which deletes the claims of its further pods (whenScaled: Delete)",
+            f"save them with `drkit backup`, scale it to {replicas} yourself, and repeat this undo with --point",
+        )
+
+    is_deleting = fields.text(desired, "spec", "persistentVolumeReclaimPolicy") == "Delete"
+    if is_deleting and fields.text(live, "status", "phase") == "Released":
+        raise PreflightFailed(
+            f"the backup gives {entry} the reclaim policy Delete, which deletes its data because it has no claim",
+            "undo its claim without naming the volume: the claim then gets it again",
+        )
 
 
 def _selector_to_revert(context: RestoreContext, entry: ObjectEntry) -> str:
@@ -182,6 +208,66 @@ def list_attempts(api: KubeApi, call: StepCall, transform: Transform) -> dict[st
     return attempts
 
 
+def find_saved_uids(call: StepCall) -> set[str]:
+    """Return the UIDs of the objects that this attempt has saved."""
+    saved = call.context.shared(SavedState).entries.get(MANIFESTS_SOURCE)
+    objects = read_objects(call.context.vaults, saved, call.warn) if saved else ()
+    return {fields.text(obj, "metadata", "uid") for _kind, obj in objects}
+
+
+def find_overwritten(
+    context: RestoreContext, differences: Iterable[Difference], transform: Transform = lambda obj: obj
+) -> list[Difference]:
+    """Return the live objects that lose a value if the backup is applied."""
+    objects = context.shared(BackedUpObjects).load()
+    components = readiness.read_k3s_components(context.shared(LiveObjects).api)
+
+    overwritten = []
+    for difference in differences:
+        entry, live, _paths = difference
+        desired = transform(objects.load(entry))
+        if (
+            live is None
+            or desired is None
+            or managed_reason(entry.kind, desired, live, components, edited=entry.edited)
+        ):
+            continue
+
+        only_gains_fields = all(field.change == object_diff.ADDED for field in _revertible(entry, desired, live))
+        if not only_gains_fields:
+            overwritten.append(difference)
+
+    return overwritten
+
+
+def save_overwritten(call: StepCall, transform: Transform) -> None:
+    """Make sure that the saved state has each live object that is about to lose a value, by its UID.
+
+    Raises:
+        DrkitError: see ``SavedState.save``; or a backup cannot read the object.
+    """
+    context = call.context
+    saved = context.shared(SavedState)
+    overwritten = find_overwritten(context, find_final_differences(call), transform)
+    if not (overwritten and saved.is_required):
+        return
+
+    def find_unsaved() -> list[ObjectEntry]:
+        uids = find_saved_uids(call)
+        return [entry for entry, live, _paths in overwritten if fields.text(live, "metadata", "uid") not in uids]
+
+    if not find_unsaved():
+        return
+
+    saved.save([_selector_to_revert(context, difference.entry) for difference in overwritten])
+    if unsaved := find_unsaved():
+        raise RestoreFailed(
+            f"cannot save {join_truncated(list(map(str, unsaved)), _MAX_LISTED_FIELDS)}, so no object was applied",
+            "let the account for backups read them: drkit check\n"
+            f"to overwrite them for good: {context.undo_command([entry.selector for entry in unsaved])} --no-save",
+        )
+
+
 def _check_namespaces(cluster: LiveObjects, entries: Sequence[ObjectEntry]) -> Iterator[PlannedChange]:
     """Require that the objects' namespaces exist or are restored, and yield a wait for each terminating one."""
     restored = {entry.name for entry in entries if entry.kind.kind == "Namespace"}
@@ -189,7 +275,8 @@ def _check_namespaces(cluster: LiveObjects, entries: Sequence[ObjectEntry]) -> I
 
     for namespace in sorted(needed | restored):
         if namespace not in restored and not cluster.has_namespace(namespace):
-            raise PreflightFailed(f"namespace {namespace} was deleted too", f"drkit undo namespace/{namespace}")
+            hint = f"restore that first: drkit undo {MANIFESTS_SOURCE}/-/Namespace/{namespace}"
+            raise PreflightFailed(f"namespace {namespace} was deleted too", hint)
         if cluster.is_terminating(namespace):
             yield PlannedChange(f"wait until namespace {namespace} is deleted")
 
@@ -206,6 +293,10 @@ def _stays_empty(obj: Object, pending: PendingData) -> bool:
 
 def revertible_fields(entry: ObjectEntry, desired: Object, live: Object) -> list[str]:
     """Return the paths of the fields that differ and that an undo sets, such as ``data.theme``."""
+    return [field.path for field in _revertible(entry, desired, live)]
+
+
+def _revertible(entry: ObjectEntry, desired: Object, live: Object) -> list[FieldChange]:
     if restorable.is_finished_job(desired) and not fields.at(live, "spec", "suspend"):
         return []  # the live Job is a later run, and stays
 
@@ -214,7 +305,7 @@ def revertible_fields(entry: ObjectEntry, desired: Object, live: Object) -> list
     after = {**desired, "status": {}}
 
     changes = object_diff.diff_objects([(entry.kind, before)], [(entry.kind, after)])
-    return [field.path for change in changes for field in change.fields if not _stays(field, entry, live)]
+    return [field for change in changes for field in change.fields if not _stays(field, entry, live)]
 
 
 def _stays(field: FieldChange, entry: ObjectEntry, live: Object) -> bool:

@@ -15,7 +15,7 @@ one, from ``admission_filter``: it adapts an object to the target, and isolates 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -28,10 +28,12 @@ from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.patch_section import ChartPatch, ObjectPatch
+from drkit.interfaces.saved_state import SavedState
 from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.objects.apply_order import ApplyPhase, can_be_operator
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.gate.superseded_pods import remove_superseded_pods
+from drkit.sources.objects.helm_charts import HELM_CHARTS
 from drkit.sources.objects.restore import owners, readiness
 from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, Transform, apply
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
@@ -39,9 +41,12 @@ from drkit.sources.objects.restore.field_managers import is_written_by_drkit
 from drkit.sources.objects.restore.refused_objects import AppliedObjects, refusal_lookup
 from drkit.sources.objects.restore.report import report_applied, report_comparison, report_unreadable
 from drkit.sources.objects.restore.running_cluster import (
+    find_differences,
+    find_overwritten,
     follows_databases,
     list_attempts,
     list_object_changes,
+    save_overwritten,
     waiting_for_data,
 )
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
@@ -109,7 +114,7 @@ class _ApplyStep(Step):
             after_services=lambda: link_balancers(call, backup.load()),
         )
 
-        for message in backup.warnings:
+        for message in (*backup.warnings, *_describe_pinned_charts(backup, transform)):
             call.warn(message)
         skipped = summary.skipped if swaps_live_data else ()
         for note in skipped:
@@ -123,6 +128,16 @@ class _ApplyStep(Step):
             differing_objects=len(skipped),
         )
         return result, refused
+
+
+def _describe_pinned_charts(backup: BackedUpObjects, transform: Transform) -> Iterator[str]:
+    for chart in backup.of_kinds(HELM_CHARTS):
+        version = backup.chart_versions.version_for(chart)
+        if version and fields.text(transform(chart), "spec", "version") == version:
+            yield (
+                f"HelmChart {fields.qualified_name(chart)} now has spec.version {version}, as in the backup;"
+                " change that field to upgrade"
+            )
 
 
 class ApplyManifests(_ApplyStep):
@@ -151,6 +166,15 @@ class ApplySelectedObjects(_ApplyStep):
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:
         return list_object_changes(context)
 
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Refuse to overwrite an object before any pod is held, if this restore cannot save it."""
+        if context.policies.swaps_live_data or context.started:
+            return
+
+        if overwritten := find_overwritten(context, find_differences(context)):
+            context.shared(SavedState).save([difference.entry.selector for difference in overwritten])
+
     def preview_warnings(self, context: RestoreContext) -> Iterable[str]:
         if not context.request.namespaces:
             return ()
@@ -164,7 +188,8 @@ class ApplySelectedObjects(_ApplyStep):
         backup = call.context.shared(BackedUpObjects)
         wait_for_deletions(call)
 
-        transform = waiting_for_data(api, call.context, admission_filter(call.context))
+        transform = waiting_for_data(api, call, admission_filter(call.context))
+        save_overwritten(call, transform)
         attempted = list_attempts(api, call, transform) if call.context.policies.swaps_live_data else {}
         result, refused = self.apply(call, transform)
 

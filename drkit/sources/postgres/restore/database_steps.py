@@ -75,7 +75,7 @@ from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.live_objects import LiveObjects
+from drkit.target.live_objects import AlsoDeleted, LiveObjects
 
 _log = logging.getLogger(__name__)
 
@@ -378,7 +378,7 @@ class LoadDatabase(DatabaseStep):
         live = context.shared(LiveObjects)
         if recorded := DumpDetails.of(context.sources[self.source]).pod_server:
             # A workload that waits at the gate is new, or an interrupted undo has saved its data already.
-            exists = exists_before_undo(context, self.cluster, recorded.claims)
+            exists = exists_before_undo(context, self.cluster)
             if not exists or is_server_held(live.api, self.cluster, self.source):
                 return None
             return _pod_destination(context, live.api, self.cluster, recorded, self.database)
@@ -391,7 +391,8 @@ class LoadDatabase(DatabaseStep):
             return PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
 
         if namespace not in context.plan.namespaces:
-            raise PreflightFailed(f"Cluster {self.cluster} not found", f"drkit undo namespace/{namespace}")
+            selector = f"manifests/{namespace}/clusters.postgresql.cnpg.io/{self.cluster.name}"
+            raise AlsoDeleted(f"the Cluster {self.cluster}", selector)
         return None
 
     @classmethod

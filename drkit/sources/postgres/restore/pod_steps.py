@@ -16,6 +16,7 @@ from drkit.common.errors import SourceFailed
 from drkit.common.text_format import printable
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
+from drkit.interfaces.saved_state import SavedState
 from drkit.sources.commands.workload_start import (
     START_POLL_SECONDS,
     START_SECONDS,
@@ -41,7 +42,6 @@ from drkit.sources.postgres.system_catalog import read_slot_limit
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
-from drkit.steps.saved_state import saved_sources
 from drkit.target.admin_api import admin_api
 
 _LOCAL_ADDRESSES = frozenset({"", "localhost", "127.0.0.1", "::1"})
@@ -182,7 +182,7 @@ class DropAddedDatabases(_WorkloadStep):
     def run(self, call: StepCall) -> StepResult:
         context = call.context
         server = current_server(self._destination(call))
-        saved = context.shared(saved_sources)
+        saved = context.shared(SavedState).entries
 
         stays = False
         for name, reason in self._find_added(context, server).items():

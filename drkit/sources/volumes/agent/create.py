@@ -92,6 +92,7 @@ def back_up(
                 if opened.has_archive(previous["archive"], previous["archive_id"]):
                     return {
                         **previous,
+                        "started": started,
                         "caches": before.caches[:_MAX_REPORTED],
                         "has_only_dumped": has_only_dumped,
                         "warnings": list(_left_out(before)),
@@ -125,6 +126,7 @@ def back_up(
     return {
         "archive": archive,
         "archive_id": created.archive_id,
+        "started": started,
         "added": created.added_bytes,
         "listing": after.digest if is_reusable else "",
         **_count_stored(after, sqlite),

@@ -9,7 +9,6 @@ from the backup, or they all stay. A log from another time would change or corru
 
 from __future__ import annotations
 
-import glob
 import os
 import stat
 from collections.abc import Iterable, Mapping, Sequence
@@ -21,7 +20,7 @@ from drkit.borg_internals.items import Chunks, Item
 from drkit.borg_internals.local_files import CACHE_TAG
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
-from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, format_names
+from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, as_pattern, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
 from drkit.sources.volumes.agent.scan import Walk, is_below, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
@@ -60,7 +59,7 @@ class Changes(NamedTuple):
     removals: list[str]
 
 
-def merge(
+def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its request
     repository: VolumeRepository,
     *,
     archive: str,
@@ -70,6 +69,7 @@ def merge(
     leave_out: Sequence[str],
     prefer: str,
     exact: bool,
+    saved_at: int | None,
 ) -> Fields:
     """Restore and verify the files under the paths, and return the fields of ``RestoredFiles``.
 
@@ -78,14 +78,18 @@ def merge(
         leave_out: the files and directories that are neither restored nor deleted.
         prefer: the side that wins if files differ: ``backup`` or ``existing``. If it is empty, they are refused.
         exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
+        saved_at: when the save of the volume began, in nanoseconds since 1970. What that save does not have is neither
+            replaced nor deleted. None if nothing has to be saved.
     """
     with repository.open() as opened:
         stored = opened.archive(archive, archive_id)
-        walk = Walk(repository.controller, [*exclude, *map(_as_pattern, leave_out)])
+        walk = Walk(repository.controller, [*exclude, *map(as_pattern, leave_out)])
         sides = _read_sides(stored, paths, leave_out, walk)
 
+        excluded = []
         if prefer == "backup":
             _renew_databases_with_foreign_logs(sides)
+            excluded = _take_out_excluded(sides, walk) if saved_at else []
 
         deleted = _take_out_added(sides, walk) if exact else []
         writes, stale_logs = select_changes(sides, prefer=prefer)
@@ -94,30 +98,42 @@ def merge(
         # The result names the entries that stay although the backup has another version of them, or none.
         kept = sides.volume.keys() - sides.equal - {*writes, *removals}
 
+        def find_unsaved() -> str:
+            return "" if saved_at is None else format_names(_changed_since(saved_at, writes, removals, walk))
+
         files = 0
         problems: list[str] = []
+        unsaved = find_unsaved()
         was_interrupted = status_of(STAGING) is not None
-        if writes or removals or was_interrupted:
+        if not unsaved and (writes or removals or was_interrupted):
             with open_staging():
                 extraction = fill_staging(stored, writes)
                 staged = [name for name in writes if name not in extraction.refused]
-                publish_staged(staged, removals, logs=sides.logs)
+
+                unsaved = find_unsaved()  # the extraction may have taken hours
+                if not unsaved:
+                    publish_staged(staged, removals, logs=sides.logs)
             files = extraction.files
             problems = extraction.describe_problems()
+
+        if unsaved:
+            return {"files": 0, "problems": [], "unsaved": unsaved}
 
         if prefer == "backup":
             problems += _restore_directories(stored, sides.directories, paths)
 
     # No backup has the logs of a database that it has copied, so they are nothing that the user has added.
     added = [name for name in deleted if sides.main_file(name) not in sides.backup or name in sides.backup]
-    return {"files": files, "problems": problems, "kept": format_names(sorted(kept)), "deleted": format_names(added)}
+    return {
+        "files": files,
+        "problems": problems,
+        "kept": format_names(sorted(kept)),
+        "deleted": format_names(added),
+        "excluded": format_names(excluded),
+    }
 
 
 # Comparing both sides
-
-
-def _as_pattern(path: str) -> str:
-    return "*" if path == "." else glob.escape(path)
 
 
 def _read_sides(archive: VolumeArchive, paths: Sequence[str], leave_out: Sequence[str], walk: Walk) -> Sides:
@@ -211,6 +227,24 @@ def _renew_databases_with_foreign_logs(sides: Sides) -> None:
         sides.equal.discard(sides.main_file(log))
 
 
+def _take_out_excluded(sides: Sides, walk: Walk) -> list[str]:
+    """Leave the entries alone that differ from the backup and that no save has, and return them."""
+    differing = sorted((sides.backup.keys() & sides.volume.keys()) - sides.equal)
+    excluded = [name for name in differing if walk.has_left_out(name)]
+
+    _leave_alone(sides, excluded)
+    return excluded
+
+
+def _changed_since(time: int, writes: Sequence[str], removals: Sequence[str], walk: Walk) -> list[str]:
+    """Return the entries that would be lost, and that have changed since a time. No program can set a ctime back."""
+    entries = [(name, status) for name in (*writes, *removals) if (status := status_of(name))]
+    for name in removals:
+        entries += walk.below(name)
+
+    return sorted({name for name, status in entries if status.st_ctime_ns >= time})
+
+
 def _take_out_added(sides: Sides, walk: Walk) -> list[str]:
     """Remove from ``sides`` what the backup does not have, and return the topmost of these paths, to delete them.
 
@@ -265,7 +299,10 @@ def select_changes(sides: Sides, *, prefer: str) -> Changes:
         return Changes([name for name in writes if sides.main_file(name) not in kept], removals=[])
 
     if prefer != "backup":
-        hint = "restore again with --volumes backup to overwrite them, or with --volumes existing to keep them"
+        hint = (
+            "to keep them, restore again with --volumes existing\n"
+            "to replace them, use drkit undo; in a rebuild, restore again with --volumes backup"
+        )
         _refuse_any(conflicts, "files exist and differ from the backup", hint)
 
     replaced = {sides.main_file(name) for name in (*writes, *conflicts)}

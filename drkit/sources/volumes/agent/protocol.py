@@ -14,6 +14,7 @@ drkit sends the agent's code with each request, so both sides always have the sa
 
 from __future__ import annotations
 
+import glob
 import json
 import struct
 from collections.abc import Callable, Iterator
@@ -185,3 +186,8 @@ def format_names(names: list[str]) -> str:
     shown = ", ".join(names[:_MAX_SHOWN_NAMES])
     others = len(names) - _MAX_SHOWN_NAMES
     return f"{shown} and {others} more" if others > 0 else shown
+
+
+def as_pattern(path: str) -> str:
+    """Return the exclusion pattern for one path. ``.`` stands for all that is in the volume."""
+    return "*" if path == "." else glob.escape(path)

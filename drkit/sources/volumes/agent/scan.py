@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from os.path import basename, dirname
+from pathlib import PurePosixPath
 from typing import IO, NamedTuple
 
 from drkit.borg_internals.local_files import CACHE_TAG, compile_pattern, is_cache_directory
@@ -65,6 +66,12 @@ class Walk:
     def below(self, path: str = ".") -> Iterator[Entry]:
         """Yield all entries below a directory, each directory before its contents."""
         return self._enter(path, name=path, parent=None)
+
+    def has_left_out(self, path: str) -> bool:
+        """Return whether a backup does not store an entry. It is valid for what has been walked."""
+        names = [path, *map(str, PurePosixPath(path).parents[:-1])]
+        is_excluded = any(matches(name) for matches in self._exclusions for name in names)
+        return is_excluded or is_below(dirname(path) or path, [*self.mounts, *self.caches])
 
     def _enter(self, path: str, name: str, parent: int | None) -> Iterator[Entry]:
         """Walk the directory ``path``. It is opened by its ``name`` in the open ``parent``, to follow no symlink."""
