@@ -58,7 +58,11 @@ def find_live_data(backups: Backups, plan: RestorePlan) -> dict[str, FoundData]:
     with ExitStack() as stack:
         context = backups.context(plan.replace(sources=tuple(by_name.values())), stack, restore_id="plan")
         for kind in KINDS.values():
-            found |= context.sources.with_fallback(partial(kind.restorer.find_live, context), backups.warnings.append)
+            try:
+                find = partial(kind.restorer.find_live, context)
+                found |= context.sources.with_fallback(find, backups.warnings.append)
+            except SourceFailed as error:  # its exit code would mean that a part was restored
+                raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
 
     return found
 

@@ -16,7 +16,7 @@ class FoundData(Value):
     old_volume: str = ""
     """The PersistentVolume that has outlived its claim, and that the claim gets again."""
     node: str = ""
-    """The node whose directory is restored, if the volume is not pinned to one."""
+    """The node whose directory the application uses. Empty if it is not known, and for a network volume."""
     has_named_paths: bool = False
     """Whether one of the files or directories that the request names exists."""
     other_writers: tuple[Ref, ...] = ()

@@ -137,7 +137,7 @@ class LoadDump(Step):
     def _save_live_data(self, call: StepCall, pod: WorkloadPod, *, is_new: bool) -> None:
         """Make sure that the server's data is saved. Even a new server may have started on an old volume."""
         saved = call.context.shared(SavedState)
-        is_new_copy = is_new and bool(call.context.request.namespaces)
+        is_new_copy = (is_new or call.is_retry) and bool(call.context.request.namespaces)
         if self.source in saved.entries or is_new_copy or not saved.is_required:
             return
 

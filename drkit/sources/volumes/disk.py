@@ -98,26 +98,33 @@ def count_files(directory: VolumeDirectory) -> FileCount:
 
 
 def has_file_before(directory: VolumeDirectory, time: datetime | None) -> bool:
-    """Return whether a volume has a file, and with ``time``, one that has not changed since. If in doubt, it has."""
+    """Return whether a volume has a file, and with ``time``, one that has not changed since.
+
+    Raises:
+        SourceFailed: its files cannot be listed.
+    """
     tests = ["!", "-newerct", f"@{time.timestamp():.0f}"] if time else []
     return _prints_anything(directory, _FIRST_FILE_SCRIPT, tests)
 
 
 def has_any_path(directory: VolumeDirectory, paths: Sequence[str]) -> bool:
-    """Return whether a volume has one of these entries, given from its root. If in doubt, it has."""
+    """Return whether a volume has one of these entries, given from its root. It may raise ``SourceFailed``."""
     return _prints_anything(directory, _ANY_PATH_SCRIPT, paths)
 
 
 def _prints_anything(directory: VolumeDirectory, script: str, arguments: Sequence[str]) -> bool:
+    node = directory.node
+    failure = f"{node.name}: the files in {directory.path} cannot be listed"
+
     try:
         with watchdog.own_deadline():
-            result = directory.node.run(
-                ["sh", "-c", script, "sh", directory.path, *arguments], deadline=_MEASURE_SECONDS
-            )
-    except process.DeadlineExceeded:
-        return True
+            result = node.run(["sh", "-c", script, "sh", directory.path, *arguments], deadline=_MEASURE_SECONDS)
+    except process.DeadlineExceeded as error:
+        raise SourceFailed(f"{failure} in time", "check the node's disk") from error
 
-    return result.status != 0 or bool(result.stdout)
+    if result.status != 0:
+        raise SourceFailed(f"{failure}: {process.tail(result.stderr)}", "check the node's disk")
+    return bool(result.stdout)
 
 
 def measure_bytes(directory: VolumeDirectory) -> int:

@@ -11,10 +11,10 @@ An undo keeps such data. Once the application runs on it again, a second undo sa
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from functools import cache, cached_property
 from pathlib import PurePosixPath
 
@@ -22,6 +22,7 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common.errors import NodeUnreachable, PreflightFailed
 from drkit.common.values import Ref
 from drkit.sources.inventory.exceptions import VolumeOwners, find_options
@@ -73,9 +74,20 @@ class _Volume:
         return local_path(self.stored_on) if self.stored_on else self.backup.path
 
     def is_mounted_by(self, pod: Object) -> bool:
-        if self.stored_on:
-            return self.ref in claims_of(pod)
-        return fields.namespace(pod) == self.ref.namespace and bool(host_path_volumes(pod, self.path))
+        return mounts_volume(pod, self.ref, self.path)
+
+
+def mounts_volume(pod: Object, volume: Ref, path: str) -> bool:
+    """Return whether a pod mounts a claim, or the ``hostPath`` at ``path`` that is named like one."""
+    if not volume.name.startswith(HOST_PATH_PREFIX):
+        return volume in claims_of(pod)
+    return fields.namespace(pod) == volume.namespace and bool(host_path_volumes(pod, path))
+
+
+def pin_command(workload: Ref, node: str) -> str:
+    """Return the command that moves the pods of a workload, given as its namespace and ``KIND/NAME``, to a node."""
+    patch = {"spec": {"template": {"spec": {"nodeSelector": {HOSTNAME_LABEL: node}}}}}
+    return shlex.join(["kubectl", "patch", "-n", workload.namespace, workload.name.lower(), "-p", json.dumps(patch)])
 
 
 def find_live_volumes(context: RestoreContext) -> dict[str, FoundData]:
@@ -300,13 +312,11 @@ class _LiveStorage:
             state = "may still be"
 
         workload = workload_of(self._mounts_of(volume)[0].pod)
-        pin = f'{{"spec":{{"template":{{"spec":{{"nodeSelector":{{"kubernetes.io/hostname":"{old_node}"}}}}}}}}}}'
+        point = self._context.plan.point_of(volume.source)
         raise PreflightFailed(
             f"the newest files of {volume.source} {state} on {old_node}, but its pods run on {new_node}",
-            "to use them, move the pods back: "
-            + shlex.join(["kubectl", "patch", "-n", workload.namespace, workload.name.lower(), "-p", pin])
-            + f"\nto load the older backup on {new_node} instead:"
-            + f" {request.command} --point {self._context.plan.point_of(volume.source)}",
+            f"to use them, move the pods back: {pin_command(workload, old_node)}\n"
+            f"to load the older backup on {new_node} instead: {request.command} --point {point}",
         )
 
     def _describe_survivor(self, volume: _Volume, directory: VolumeDirectory | None) -> str:
@@ -325,7 +335,7 @@ class _LiveStorage:
         if not (is_unused or (request.is_before_loss and is_same_directory)):
             return ""
 
-        lost_at: datetime | None = None if is_unused else request.at
+        lost_at = None if is_unused else request.at
         if not has_file_before(directory, lost_at):
             return ""
 

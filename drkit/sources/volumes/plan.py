@@ -36,7 +36,7 @@ from drkit.sources.volumes.live_volumes import find_live_volumes
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.storage_classes import check_storage
 from drkit.sources.volumes.survey import survey_volumes
-from drkit.sources.volumes.surviving_steps import KeepData, ReuseVolume
+from drkit.sources.volumes.surviving_steps import CheckPodsHaveFiles, KeepData, ReuseVolume
 from drkit.sources.volumes.survivors import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
 from drkit.steps.base import RestoreContext
 from drkit.steps.found_data import FoundData
@@ -119,8 +119,12 @@ def _plan_survivors(draft: PlanDraft, kept: Mapping[str, Collection[str]]) -> No
 
     for source, found in request.found.items():
         draft.warn(*found.warnings)
+        claim = Ref.parse(source.removeprefix("volumes/"))
+        backup = VolumeDetails.of(draft.sources[source]) if found.node and source in draft.sources else VolumeDetails()
+
+        if backup.is_unpinned and "@" not in claim.name:
+            draft.add(RestorePhase.HANDOVER, CheckPodsHaveFiles(claim=claim, path=backup.path, node=found.node))
         if found.old_volume:
-            claim = Ref.parse(source.removeprefix("volumes/"))
             draft.pending.claims.append(claim)
             draft.add(RestorePhase.PAUSE, ReuseVolume(claim=claim, volume=found.old_volume))
 

@@ -16,6 +16,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common.clock import format_timestamp
+from drkit.common.errors import SourceFailed
 from drkit.common.text_format import format_size
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore import stale_objects
@@ -66,8 +67,11 @@ def survey_volumes(context: RestoreContext, refill: Refill) -> Refill:
 
 def describe_files(directory: VolumeDirectory, backup: VolumeDetails, refill: Refill) -> str:
     """Return why the files in a directory are not new, or an empty string."""
-    if has_file_before(directory, refill.new_since):
-        return f"it has files that were written before {format_timestamp(refill.new_since)}"
+    try:
+        if has_file_before(directory, refill.new_since):
+            return f"it has files that were written before {format_timestamp(refill.new_since)}"
+    except SourceFailed as error:
+        return error.message
 
     # An empty database server has large files too, so their size says nothing.
     size = measure_bytes(directory)

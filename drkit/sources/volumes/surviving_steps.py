@@ -10,12 +10,13 @@ from drkit.cluster.kube.api import KubeApi, get_if_exists, patch_if_exists
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
-from drkit.sources.objects.gate.cluster_pods import PODS
+from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods, describe_workload, is_on_node, workload_of
 from drkit.sources.objects.restore.apply_object import RESERVE_FOR_CLAIM
 from drkit.sources.objects.restore.selection import NO_NAMESPACE
 from drkit.sources.objects.restore.workloads import controller_identity
 from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.sources.volumes.claims import VOLUMES
+from drkit.sources.volumes.live_volumes import mounts_volume, pin_command
 from drkit.sources.volumes.steps import claim_path
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
@@ -121,3 +122,31 @@ class ReuseVolume(Step):
         for pod in filter(controller_identity, pods):
             api.delete(PODS.object_path(*fields.namespaced_name(pod)), uid=pod["metadata"]["uid"])
         raise NotReady
+
+
+class CheckPodsHaveFiles(Step):
+    """Reports the pods of a volume that is not pinned, if they have started on another node than its files."""
+
+    action = "check-node"
+    title = "check that the pods of {claim} run on {node}, which has their files"
+    category = StepCategory.VERIFICATION
+
+    claim: Ref
+    path: str
+    node: str
+
+    @property
+    def subject(self) -> str:
+        return str(self.claim)
+
+    def run(self, call: StepCall) -> None:
+        pods = [pod for pod in ClusterPods(admin_api(call)).existing() if is_on_node(pod)]
+        users = {workload_of(pod): pod for pod in pods if mounts_volume(pod, self.claim, self.path)}
+
+        for workload, pod in users.items():
+            if (node := pod["spec"]["nodeName"]) != self.node:
+                call.partial(
+                    f"the files of {describe_workload(workload)}",
+                    reason=f"they are on {self.node}, and its pod has started on {node}",
+                    retry=pin_command(workload, self.node),
+                )

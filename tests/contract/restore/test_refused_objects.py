@@ -84,7 +84,7 @@ def test_status_that_a_live_controller_wrote_is_kept(site: ClusterSite) -> None:
     add(site.api, SEALED, "web")
     live = site.api.objects[SEALED.path][0]
     live.update(spec={"size": 1}, status={"id": "old"})
-    with restoring(site, "partial") as work:
+    with restoring(site, "partial", no_save=True) as work:
         live.update(spec={"size": 2}, status={"id": "new"})
         live["metadata"]["managedFields"] = [{"manager": "operator", "fieldsV1": {"f:status": {}}}]
         work.run("apply")

@@ -212,7 +212,8 @@ def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
     added.touch()
 
     assert "invoices/2026/1.pdf; nothing was changed" in live.restore(expect=14)
-    assert "--confirm" in live.restore("--volumes", "backup", expect=2)
+    assert "a restore only adds data" in live.restore("--volumes", "backup", expect=14)
+    assert "--confirm" in live.restore("--volumes", "backup", "--no-save", expect=2)
     assert not deleted.exists()
 
     report = live.restore("--volumes", "existing")
@@ -221,7 +222,7 @@ def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
         assert "; sources not verified: 1" in Path(report["report"]).with_suffix(suffix).read_text()
     assert (changed.read_text(), deleted.exists()) == ("edited", True)
 
-    (warning,) = live.restore("--volumes", "backup", "--confirm", "cluster")["warnings"]
+    (warning,) = live.restore("--volumes", "backup", "--no-save", "--confirm", "cluster")["warnings"]
     assert "since the backup: invoices/new" in str(warning)
     assert (changed.read_text(), added.exists()) == ("invoices/2026/1.pdf", True)
 

@@ -164,11 +164,8 @@ class Scenario:
         assert old.run("media", "cd /deleted; test ! -e holes; readlink deep/link") == "/nowhere"
         old.run("mariadb", "mariadb -e 'drop database shop'")
         old.run("postgres", f"{_PSQL} 'drop table pages'")
-        sources = ("volumes/files/deleted", "command/files/mariadb")
-        self.drkit("undo", "database/files/postgres", "--confirm", "lab")
-        assert self.drkit("restore", "--to", "live", "--confirm", "lab", *(f"--only={name}" for name in sources))[
-            "verified"
-        ]
+        self.drkit("undo", "database/files/postgres", "command/files/mariadb", "--confirm", "lab")
+        assert self.drkit("restore", "--to", "live", "--only", "volumes/files/deleted")["verified"]
         old.assert_files("deleted")
         old.assert_databases()
 

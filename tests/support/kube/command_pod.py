@@ -130,10 +130,12 @@ class CommandPod:
         losses: tuple[str, ...] = (),
         **options: Any,
     ) -> list[str]:
-        """Run the restore step, and return the reasons why it was partial."""
+        """Run the restore step without a saved point, and return the reasons why it was partial."""
         step = LoadDump(workload=Ref("shop", "db"), source=entry.name)
         sources = (PlannedSource(entry.name, "point", 0, 0),)
-        plan = make_plan(step, mode=mode, **options).replace(sources=sources, findings=PlanCode.LOSS.findings(*losses))
+        plan = make_plan(step, mode=mode, no_save=True, **options).replace(
+            sources=sources, findings=PlanCode.LOSS.findings(*losses)
+        )
         if is_retry:
             plan = plan.replace(request=plan.request.resumed_with(plan.request))
 

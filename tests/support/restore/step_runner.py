@@ -124,7 +124,7 @@ class StepRunner:
         weakref.finalize(self, self.context.stack.close)
 
         if api is not None:
-            self.share(AdminApi, api=lambda _: api, diagnostic_api=lambda: api)
+            self.share(AdminApi, api=lambda _: api, reader=lambda: api, diagnostic_api=lambda: api)
 
     def share(self, shared_class: type, **members: object) -> None:
         """Give the steps a fake in place of a shared object."""
