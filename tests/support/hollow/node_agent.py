@@ -67,8 +67,11 @@ class HollowKubelet:
             self._sync_pod(pod)
 
         for uid in self._sandboxes.keys() - {pod["metadata"]["uid"] for pod in pods}:
+            self._stop_sandbox(uid)
+
+    def _stop_sandbox(self, uid: str) -> None:
+        if self._sandboxes.pop(uid, None) is not None:
             subprocess.run(["sh", "-c", sandboxes.stop_script(uid)], check=False)
-            del self._sandboxes[uid]
 
     def _register(self) -> None:
         labels = {_HOSTNAME_LABEL: self._node.name, "kubernetes.io/os": "linux"}
@@ -96,6 +99,7 @@ class HollowKubelet:
         path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
 
         if "deletionTimestamp" in metadata:
+            self._stop_sandbox(metadata["uid"])  # a kubelet removes a pod only after its processes have ended
             self._kube.delete(f"{path}?gracePeriodSeconds=0")
         elif pod["status"]["phase"] == "Pending":
             self._mount_volumes(pod)
