@@ -12,8 +12,10 @@ from tests.support.hints import COMMAND, find_command, options_of
 _PLACEHOLDER = re.compile(r"…|\b[A-Z]{3,}\b")
 _OPTION_WITH_VALUE = re.compile(r"(?<![\w-])(--[a-z][a-z-]*)(?: (\S*[/\d]\S*[^\s,;.)]|backup|existing|manifests))?")
 
-# These only read, wait for a terminal, run forever, or need machines that a history does not have.
-_NOT_FOLLOWED = re.compile(r"drkit (runbook|check|find|points|keys check|schedule|web|rehearse|drill|.*--to (?!here))")
+# These only read, are incomplete, wait for a terminal, run forever, or need machines that a history does not have.
+_NOT_FOLLOWED = re.compile(
+    r"drkit (runbook|check|find|points|keys check|schedule|web|rehearse|drill|undo$|.*--to (?!here))"
+)
 
 
 def suggested_commands(text: str) -> list[Words]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 
 from tests.histories.applications import Application
@@ -79,7 +80,7 @@ def _repair(
 
     command = world.owner.run(*arguments(apps), kill=_KILL_MOMENTS.get(then))
 
-    _, _, error = command.output.partition("\nerror: ")
+    error = " ".join(re.findall(r"^error: .*", command.output, re.MULTILINE))
     refused = [app for app in apps if app.name in applications_in(error)]
     if command.status in _REFUSALS and refused and refused != apps:
         _repair(world, refused, arguments, then, hint)

@@ -70,7 +70,7 @@ def kill_backup(world: World, *, seconds: str) -> bool:
     return True
 
 
-@event(Role.SETUP)
+@event(Role.SETUP, weight=0.3)
 def prune(world: World) -> bool:
     world.owner.run("prune")
     return True

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.histories.judge.command import Command, Selector, mentions
 from tests.histories.judge.contents import SERVER_DIRECTORY, Values
-from tests.histories.judge.state import OUTSIDE, PRODUCTION, Item, State, Volume, application_in
+from tests.histories.judge.state import OUTSIDE, PRODUCTION, Item, State, Volume, application_in, applications_in
 from tests.histories.judge.vaults import Entry, VaultReader, newest_entries
 
 _NOTHING: Values = frozenset()
@@ -132,6 +132,12 @@ class Judge:
 
         for item in _changed_items(command.before, command.after):
             self.checked["changes"] += 1
+
+            # `restore --to here` has no preview, and may only add to what the owner has named.
+            is_added = item not in command.before.items and command.words.verb == "restore"
+            if is_added and application_in(item.name) in applications_in(str(command.typed)):
+                continue
+
             if not any(mentions(line, name) for name in _names_of(item, command) for line in listed):
                 yield Violation(Promise.PREVIEWED, application_in(item.name), f"{item} has changed")
 
@@ -192,7 +198,7 @@ class Judge:
         if is_chosen or newest is None or newest.time < past.time:
             return past
 
-        is_same_volume = any(replace(other, is_mounted=volume.is_mounted) == volume for other in newest.volumes)
+        is_same_volume = newest.has_unchanged(volume) and command.before.has_unchanged(volume)
         has_lost_nothing = all(newest.files_of(volume).get(file) for file in past.files_of(volume))
         return newest if is_same_volume and has_lost_nothing and not newest.is_left_out(volume, "") else past
 
@@ -212,7 +218,7 @@ def _compare_volume(command: Command, selector: Selector, past: State, volume: V
 
     before = command.before.files_of(live_volume)
     live = command.after.files_of(live_volume)
-    if _keeps_survivor(command, live_volume):
+    if _keeps_survivor(command, volume, live_volume):
         expected = before
     else:
         expected = {
@@ -228,23 +234,21 @@ def _compare_volume(command: Command, selector: Selector, past: State, volume: V
         is_left_out = past.is_left_out(volume, file) or command.before.is_left_out(volume, file)
         if file not in expected and (may_keep_added or is_left_out or file == SERVER_DIRECTORY):
             allowed.append(before.get(file, _NOTHING))
+        if "existing" in command.words.values_of("--volumes") and file in before:
+            allowed = [before[file]]
 
         found = _without_streams(live.get(file, _NOTHING))
         if selector.selects_file(file) and found not in map(_without_streams, allowed):
             yield f"{file} in {volume.name} {_compare(allowed[0], found)}"
 
 
-def _keeps_survivor(command: Command, volume: Volume) -> bool:
-    """Return whether drkit has announced that it keeps a directory, which it may do if no pod was using that."""
+def _keeps_survivor(command: Command, backed_up: Volume, volume: Volume) -> bool:
+    """Return whether drkit has announced that it keeps a directory. It may if what led there was deleted."""
     kept = [line for line in command.preview if line.startswith("keep")]
     is_announced = any(mentions(line, name) for line in kept for name in (volume.name, volume.path))
+    has_files = bool(command.before.files_of(volume))
 
-    same_directory = [
-        other for other in command.before.volumes if (other.node, other.path) == (volume.node, volume.path)
-    ]
-    was_in_use = any(other.is_mounted for other in same_directory)
-
-    return is_announced and not was_in_use and bool(command.before.files_of(volume))
+    return is_announced and has_files and not command.before.has_unchanged(backed_up)
 
 
 def _changed_items(before: State, after: State) -> list[Item]:

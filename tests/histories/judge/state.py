@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -53,7 +53,7 @@ class Volume:
     node: str
     path: str
     identity: str
-    """Changes if its claim or its namespace is recreated."""
+    """Changes if its claim, its namespace or a workload of that namespace is deleted or recreated."""
     is_mounted: bool
 
     def contains(self, item: Item) -> bool:
@@ -92,6 +92,10 @@ class State:
             and application_in(item.name) == application
             and not item.name.startswith("PersistentVolume ")
         }
+
+    def has_unchanged(self, volume: Volume) -> bool:
+        """Return whether the same objects as in another state still lead to a volume's directory."""
+        return any(replace(other, is_mounted=volume.is_mounted) == volume for other in self.volumes)
 
     def is_left_out(self, volume: Volume, file: str) -> bool:
         """Return whether the owner has asked for no backup of a file."""
@@ -186,6 +190,9 @@ def _read_objects(place: str, listing: Mapping[str, list[Object]]) -> Iterator[t
 
 def _find_volumes(listing: Mapping[str, list[Object]], running: list[Object]) -> Iterator[Volume]:
     uids = {namespace["metadata"]["name"]: namespace["metadata"]["uid"] for namespace in listing["Namespace"]}
+    for workload in (*listing["Deployment"], *listing["StatefulSet"]):
+        uids[workload["metadata"]["namespace"]] += workload["metadata"]["uid"]
+
     bound = {volume["metadata"]["name"]: volume["spec"] for volume in listing["PersistentVolume"]}
 
     mounted_claims = {
@@ -204,7 +211,7 @@ def _find_volumes(listing: Mapping[str, list[Object]], running: list[Object]) ->
                 name=name,
                 node=term["matchExpressions"][0]["values"][0],
                 path=spec["local"]["path"],
-                identity=claim["metadata"]["uid"],
+                identity=claim["metadata"]["uid"] + uids[claim["metadata"]["namespace"]],
                 is_mounted=name in mounted_claims,
             )
 

@@ -1,0 +1,26 @@
+# Each application has a failure of its own.
+owner: set-up nodes=2
+
+app1: deploy storage=static-volume  # the undo overwrote a volume that had survived its namespace
+app2: deploy storage=host-path  # the only hint for a surviving hostPath was --no-save
+app3: deploy storage=unpinned-host-path  # the undo saved the new node, and deleted on the old one
+app4: deploy storage=claim-and-host-path busy=yes  # it kept running during the save
+app5: deploy database=sqlite  # after a kill, the hint took back the entire volume
+
+app1: write
+app2: write
+app3: write
+app4: write
+app5: write
+owner: backup
+
+app1: write
+app2: write
+app3: write
+app5: write
+app1: delete
+app2: delete
+app3: move
+
+app1 app2 app3 app4: undo what=namespace-and-volume
+app5: undo-file file=app.db then=kill-when-saved
