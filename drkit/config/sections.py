@@ -36,6 +36,24 @@ MIN_KEEP_SECONDS = 3600.0
 """The shortest time to keep a point for. ``90`` and ``6m`` are seconds and minutes, but would mean days and months."""
 
 _EXPECTED_VAULT_URL = "expected ssh://USER@HOST:PORT/./PATH or a local path"
+_MACHINE_SETTINGS = (
+    "provider",
+    "token",
+    "location",
+    "server_type",
+    "image",
+    "alternatives",
+    "allow_other_architecture",
+    "servers",
+    "agents",
+    "network",
+    "ssh",
+    "host_setup",
+    "host_handled",
+    "storage_classes",
+    "k3s",
+)
+"""The settings of a target that describe its nodes. A rehearsal uses ``network`` only as the model for its own."""
 
 
 class Model(BaseModel):
@@ -513,7 +531,11 @@ class Target(Model):
     datastore_endpoint: Secret | None = None
     """In mode etcd, replaces the backed-up ``datastore-endpoint`` of an external PostgreSQL."""
     databases: list[DsnDatabase] = []
-    """New or empty databases to restore into, matched to the backups by name."""
+    """New or empty databases to restore into, matched to the backups by name. A rehearsal does not use them."""
+
+    def for_rehearsal(self) -> Target:
+        """Return a target with nothing but the nodes. The databases, DNS and the rest are for the real rebuild."""
+        return Target(**{name: getattr(self, name) for name in _MACHINE_SETTINGS})
 
     @property
     def databases_only(self) -> bool:

@@ -25,8 +25,6 @@ class ExistingData(StrEnum):
 
     PROTECT = auto()
     """The restore is refused, or asks before it overwrites anything."""
-    DISCARD = auto()
-    """Files and dumps overwrite it without a question, because it is disposable."""
     SWAP = auto()
     """It is saved, and exchanged for the backup. Workloads that cannot run meanwhile are stopped and started again."""
 
@@ -61,7 +59,6 @@ def decide_policies(operation: Operation, *, expires: bool) -> Policies:
     match operation:
         case Operation.RESTORE if expires:
             return Policies(
-                existing_data=ExistingData.DISCARD,
                 succeeds_old_cluster=False,
                 isolates_workloads=True,
                 asks_before_loss=False,

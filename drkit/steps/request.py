@@ -148,10 +148,15 @@ class RestoreRequest(Value):
         return self.switch_off and not self.replace_servers
 
     def target_in(self, config: Config) -> Target:
-        """Return the target's settings. An undo writes to what is backed up, whatever ``targets`` has."""
+        """Return what the planner and the steps may write to.
+
+        An undo writes to what is backed up, whatever ``targets`` has. A rehearsal gets only the target's nodes.
+        """
         if self.policies.swaps_live_data:
             return config.live_target
-        return config.all_targets[self.target]
+
+        target = config.all_targets[self.target]
+        return target.for_rehearsal() if self.policies.isolates_workloads else target
 
     def as_refill(self) -> RestoreRequest:
         """Return the user's options as those of a refill."""

@@ -14,10 +14,11 @@ from drkit.sources.k3s.restore.node_replacement import OldNode, RebuildSettings
 from drkit.sources.k3s.restore.rewrite_config import rewrite_node_config
 from drkit.sources.volumes.outside_storage import local_replacements, needs_packaged_provisioner
 from drkit.steps.base import RestorePlan, sort_steps
+from drkit.steps.policies import ExistingData
 from drkit.target.machines import NewNode
 from tests.support.builders import NOON
 from tests.support.partial_topology import as_topology
-from tests.support.restore.planning import make_backup, reference_plan, reference_sources, resolve_restore
+from tests.support.restore.planning import config, make_backup, reference_plan, reference_sources, resolve_restore
 
 DRIVERS = {"cloud": "csi.hetzner.cloud", "unknown": "disks.example.com", "longhorn": "driver.longhorn.io"}
 STORAGE = {
@@ -93,3 +94,33 @@ kubelet-arg: [cloud-provider=external, resolv-conf=/etc/k8s-resolv.conf, max-pod
 
     assert not settings.is_enabled("disable-cloud-controller")
     assert (settings.value("disable"), settings.value("kubelet-arg")) == (["traefik"], ["max-pods=200"])
+
+
+_RESERVED_FOR_THE_DISASTER = {
+    "databases": [{"name": "billing", "dsn": {"env": "SPARE"}}],
+    "datastore_endpoint": {"env": "DATASTORE"},
+    "etcd": [{"name": "etcd-1", "address": "192.0.2.7"}],
+    "load_balancer": "k3s-lb",
+    "dns": ["docfast.dev"],
+    "dns_command": ["/usr/local/bin/set-record"],
+    "tailscale": {"auth_key": {"env": "TAILNET"}},
+}
+
+
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_rehearsal_has_nothing_of_its_target_but_the_nodes(mode: str) -> None:
+    nodes = {"servers": ["a"], "agents": ["b", "c"]}
+    full_target = {**nodes, **_RESERVED_FOR_THE_DISASTER}
+    plan = reference_plan(mode, target=full_target, expires=NOON)
+
+    assert plan.request.target_in(config(**full_target)) == config(**nodes).targets["new-cluster"]
+    assert plan == reference_plan(mode, target=nodes, expires=NOON)
+    assert "database/billing is skipped: a rehearsal writes only to its own nodes" in plan.warnings
+    assert plan.policies.existing_data is ExistingData.PROTECT
+
+
+def test_rehearsal_skips_an_outside_database_that_was_named() -> None:
+    only = ("datastore", "database/billing")
+    plan = reference_plan(target={"servers": ["a"], **_RESERVED_FOR_THE_DISASTER}, only=only, expires=NOON)
+
+    assert "database/billing" in plan.skipped

@@ -369,8 +369,11 @@ def _match_databases(draft: PlanDraft, sources: Sequence[SourceEntry]) -> dict[s
     required = {name: database for name, database in destinations.items() if name not in skipped}
     _require_unique_destinations(target, names, required)
 
+    is_rehearsal = draft.policies.isolates_workloads
+    reason = "a rehearsal writes only to its own nodes" if is_rehearsal else f"target {target} has no database for it"
+
     for name in skipped:
-        draft.warn(f"{name} is skipped: target {target} has no database for it")
+        draft.warn(f"{name} is skipped: {reason}")
         if not is_empty_maintenance(draft.sources[name]):
             draft.skipped.append(name)
 
@@ -381,7 +384,8 @@ def _skippable_sources(draft: PlanDraft, destinations: Mapping[str, str | None])
     """Return the sources for which a missing destination is a warning, and not an error."""
     unmatched = [name for name, database in destinations.items() if database is None]
     if draft.mode is not RestoreMode.DATABASES:
-        return [] if draft.request.only else unmatched
+        is_required = draft.request.only and not draft.policies.isolates_workloads
+        return [] if is_required else unmatched
 
     # If only the maintenance database was requested, report it as unmatched instead of skipping it.
     maintenance = [name for name in unmatched if is_maintenance(name)]
