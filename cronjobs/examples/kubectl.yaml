@@ -532,6 +532,7 @@ metadata:
   name: drkit:database-finder
 rules:
   - {apiGroups: [postgresql.cnpg.io], resources: [clusters], verbs: [list]}
+  - {apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [list]}
 ---
 # Source: drkit/templates/roles.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -20,6 +20,7 @@ metadata:
 
 {{ include "drkit.role" (list . "database-finder" "" `
 - {apiGroups: [postgresql.cnpg.io], resources: [clusters], verbs: [list]}
+- {apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [list]}
 `) }}
 
 {{ include "drkit.role" (list . "restore-record" "kube-system" `

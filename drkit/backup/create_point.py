@@ -37,6 +37,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state import remove_orphans
 from drkit.common.text_format import first_lines, shorten
+from drkit.config.cluster_identity import expected_uid
 from drkit.config.model import Config
 from drkit.interfaces.linked_source import LinkedSource
 from drkit.interfaces.source import Source
@@ -384,6 +385,7 @@ class _NewPoint:
             id=self._id,
             cluster=self._config.cluster.name,
             restored_by=self._config.cluster.restored_by,
+            cluster_uid=expected_uid(self._config.cluster),
             created=self._created,
             finished=self._clock.now().replace(microsecond=0),
             sources=entries,

@@ -110,10 +110,11 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     if request.final:
         confirm("--final disconnects all clients of the databases and leaves the databases read-only")
 
+    discovery = start_discovery(site.config, wait_for_api=True)
+
     # This precedes the point, which a new machine could not open with an outdated configuration.
     keep_published(site, reporter=None)
 
-    discovery = start_discovery(site.config, wait_for_api=True)
     available = discover_sources(discovery)
     sources = _select_scope(site.config, available, request.scope)
     _log.info("%d of %d sources are in the requested scope", len(sources), len(available))

@@ -3,8 +3,8 @@
 That *slot* is a value in the repository's ``config`` file. Borg replaces the file atomically, so no lock is needed, and
 a killed writer leaves none behind. Neither is a passphrase needed.
 
-A request has ``url``. To write, it also has ``text``, and the ``expected`` present text, which is null to create the
-repository. Its answer has the repository's ``id`` and the slot's ``text`` afterwards. See also ``own_commands.py``.
+A request has ``url``. To write, it also has ``text``, and the ``expected`` present text.
+Its answer has the repository's ``id`` and the slot's ``text`` afterwards. See also ``own_commands.py``.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ def _answer(session: reading.SharedSession, request: Request) -> Answer:
         return {"id": repository_id, "text": _read(repository)}
 
 
-def _replace(session: reading.SharedSession, url: str, text: str, expected: str | None) -> None:
-    with session.open_without_key(url, create=expected is None) as (repository, _):
-        if _read(repository) == (expected or ""):
+def _replace(session: reading.SharedSession, url: str, text: str, expected: str) -> None:
+    with session.open_without_key(url) as (repository, _):
+        if _read(repository) == expected:
             repository.save_key(text.encode())
 
 

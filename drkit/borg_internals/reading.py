@@ -146,16 +146,16 @@ class SharedSession:
         yield BorgRepository(self._remote)
 
     @contextmanager
-    def open_without_key(self, url: str, *, create: bool = False) -> Iterator[tuple[Any, str]]:
-        """Yield Borg's object for a repository, and its id in hex. Only a new session can ``create`` one."""
+    def open_without_key(self, url: str) -> Iterator[tuple[Any, str]]:
+        """Yield Borg's object for a repository, and its id in hex."""
         location = Location(url)
         if location.proto != "ssh":
-            with _connect(url, lock_wait=1, lock=False, create=create) as objects:
+            with _connect(url, lock_wait=1, lock=False) as objects:
                 yield objects, str(objects.id_str)
             return
 
         if self._remote is None:
-            self._remote = _connect(url, lock_wait=1, lock=False, create=create)
+            self._remote = _connect(url, lock_wait=1, lock=False)
             yield self._remote, str(self._remote.id_str)
         else:
             yield self._remote, bytes(self._remote.open(path=location.path, lock=False)).hex()
@@ -275,9 +275,9 @@ class BorgArchive:
         self._archive.restore_attrs(item.path, item, fd=handle)
 
 
-def _connect(url: str, lock_wait: int, *, lock: bool, create: bool = False) -> Any:
+def _connect(url: str, lock_wait: int, *, lock: bool) -> Any:
     location = Location(url)
-    options: dict[str, Any] = {"lock_wait": lock_wait, "lock": lock, "create": create, "make_parent_dirs": create}
+    options: dict[str, Any] = {"lock_wait": lock_wait, "lock": lock}
     if location.proto != "ssh":
         return Repository(location.path, **options)
     return BatchingRepository(location, **options, args=_NoOptions(debug_topics=[]))

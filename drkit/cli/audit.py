@@ -219,12 +219,11 @@ def _update_pods(file: Path) -> None:
 def _apply_declared_patches(config_file: Path | None, *, plan: bool, as_json: bool) -> None:
     from drkit.audit.harden import harden_cluster
     from drkit.cluster.declared_patches import format_patch_results
-    from drkit.common.config_location import find_config
-    from drkit.config.loader import load_config
+    from drkit.vault.site import read_own_config
 
-    file = find_config(config_file)
+    config, file = read_own_config(config_file)
     with reporter() as progress:
-        report = harden_cluster(load_config(file), file, progress, plan=plan)
+        report = harden_cluster(config, file, progress, plan=plan)
 
     if as_json:
         show_json(report)

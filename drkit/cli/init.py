@@ -13,11 +13,11 @@ from drkit.cli.download_prompt import offers_downloads
 from drkit.common.errors import SourceFailed, UsageError
 
 _CONFIG_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
-_DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
+_DATABASE_HELP = "A PostgreSQL database to back up, or to add. The connection string is read from $DATABASE_URL."
 _SPARE_HELP = "An existing machine for a rebuild outside Hetzner. Repeat it for each node, k3s servers first."
 _KUBERNETES_HELP = "Run the jobs inside the cluster: create the Secrets and values.yaml for the Helm chart."
 _BUDGET_HELP = "Schedule rehearsals for up to this much a month. 0 declines."
-_KUBECONFIG_HELP = "Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
+_KUBECONFIG_HELP = "Its current context is copied. Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
 
 
 def add_to(app: typer.Typer) -> None:
@@ -53,8 +53,7 @@ def init(
     rehearsal_budget: Annotated[float | None, typer.Option(metavar="AMOUNT", min=0, max=1e6, help=_BUDGET_HELP)] = None,
     external: Annotated[bool, typer.Option("--external-schedule", help="Another scheduler runs the jobs.")] = False,
     kubernetes: Annotated[bool, typer.Option("--kubernetes", help=_KUBERNETES_HELP)] = False,
-    config_only: Annotated[bool, typer.Option("--config-only", help="Only write a new file and its keys.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing configuration file.")] = False,
+    config_only: Annotated[bool, typer.Option("--config-only", help="Only write the file and its keys.")] = False,
     no_input: Annotated[bool, typer.Option("--no-input", help="Ask nothing, even on a terminal.")] = False,
     # For scripts. Users get the same text as drkit.schema.json.
     schema: Annotated[bool, typer.Option("--schema", hidden=True)] = False,
@@ -99,7 +98,6 @@ def init(
         upload_keys=upload_keys,
         kubernetes=kubernetes,
         config_only=config_only,
-        force=force,
     )
 
     result = run_init(request, TerminalDialog(as_json=as_json, no_input=no_input), reporter())
@@ -115,7 +113,7 @@ def _check_database_option(database: str, kubeconfig: Path | None) -> None:
         raise UsageError("--database: expected a short name such as shop", "put the connection string in $DATABASE_URL")
 
     if database and kubeconfig:
-        raise UsageError("--database and --kubeconfig cannot be combined", "add the database to drkit.yaml afterwards")
+        raise UsageError("--database and --kubeconfig cannot be combined", "run drkit init once with each")
 
 
 def _absolute(path: Path | None) -> Path | None:

@@ -28,7 +28,7 @@ from drkit.common.errors import UsageError
 from drkit.common.text_format import printable
 
 _ADDRESS_HELP = "Look here, and not at the key's addresses: the url of a locked copy, or of a vault that has moved."
-_IGNORE_AFTER_HELP = "After a break-in: ignore all that the bucket of --address received later."
+_IGNORE_AFTER_HELP = "Open the version of this time. After a break-in, trust only the times of a bucket (--address)."
 
 
 def add_to(app: typer.Typer) -> None:
@@ -111,8 +111,6 @@ def open_(
     from drkit.recovery.trial import require_not_rolled_back
 
     place = Address.parse(address) if address else None
-    if ignore_after and not (place and place.is_bucket):
-        raise UsageError("--ignore-after: only a bucket keeps earlier versions", "add --address with its url")
     try:
         limit = parse_user_time(ignore_after, SystemClock().now()) if ignore_after else None
     except ValueError as error:
@@ -121,7 +119,7 @@ def open_(
     key = read_key(recovery_key)
     request = FetchRequest(key=key, address=place, bucket_login=read_bucket_login, ignore_after=limit)
     opened = fetch_configuration(request, reporter())
-    if not allow_data_loss:
+    if not (allow_data_loss or limit):
         require_not_rolled_back(opened, reporter())
 
     commands = configured_commands(opened.config, opened.files)
@@ -137,19 +135,16 @@ def open_(
 
 
 @handle_errors
-def publish(
-    force: Annotated[bool, typer.Option("--force", help="Replace what another machine has published.")] = False,
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
+def publish(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Seal drkit.yaml and all keys for the recovery key now.
 
     Each backup does this by itself after a change. If another machine has done it so far, this one takes over.
+    Earlier versions are kept.
     """
     from drkit.setup.recovery_key import publish_everywhere
     from drkit.vault.site import open_site
 
-    sealed = publish_everywhere(open_site(config_file, uses_records=True), reporter(), overwrite=force)
+    sealed = publish_everywhere(open_site(config_file, uses_records=True), reporter())
     share_keys(config_file)
 
     if as_json:
@@ -260,7 +255,7 @@ def rotate_recovery_key(
     stored = read_key(recovery_key) if recovery_key else None
     dialog = TerminalDialog(as_json=as_json)
     with lock_setup(file, "drkit keys rotate recovery-key", reporter()):
-        steps = list(make_recovery_key(file, dialog, upload=upload_keys, stored=stored))
+        steps = list(make_recovery_key(file, dialog, upload=upload_keys, retire=True, stored=stored))
     share_keys(config_file)
 
     for step in steps:

@@ -327,6 +327,12 @@ class NewerFormat(PreflightFailed):
     final = True
 
 
+class OtherCluster(PreflightFailed):
+    """A kubeconfig or a k3s server leads to another cluster than the one that the setup belongs to."""
+
+    final = True
+
+
 class ClusterBusy(PreflightFailed):
     """Another drkit process is working on this cluster."""
 

@@ -61,6 +61,8 @@ class PodSetup(Value):
     """The restore that had built the cluster when its Secrets were written; empty for the original cluster."""
     restored_by: str
     """The value of ``cluster.restored_by``."""
+    uid: str
+    """The value of ``cluster.uid``."""
     servers: list[Server]
     """The k3s servers, with the addresses that they have inside the cluster."""
     has_failover: bool
@@ -113,6 +115,7 @@ def _as_seen_from_inside(config: Config, setup: PodSetup) -> Config:
 
     changes: dict[KeyPath, Any] = {
         ("cluster", "kubeconfig"): IN_CLUSTER,
+        ("cluster", "uid"): setup.uid,
         ("cluster", "ssh"): ssh,
         ("cluster", "servers"): setup.servers,
         ("cluster", "agents"): [],

@@ -28,7 +28,7 @@ from drkit.config.references import KeyPath
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
     "configuration",
     "cluster, vaults and databases",
-    hint="drkit.schema.json lists all keys; drkit init --config example.yaml --config-only writes an example",
+    hint="drkit.schema.json lists all keys; drkit init --config example/drkit.yaml --config-only writes an example",
     not_found_hint="specify the file with --config",
     tags=UNION_TAGS,
 )
@@ -152,7 +152,7 @@ def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
 def edit_config(text: str, changes: Mapping[KeyPath, Any]) -> str:
     """Return a valid configuration's text with ``changes`` applied. The result is not validated.
 
-    Missing parent mappings are created. The value ``ABSENT`` removes a key.
+    Missing parent mappings are created. The index after a list's last one appends. The value ``ABSENT`` removes a key.
     """
     document, yaml = _load_round_trip(text)
     for key_path, value in changes.items():
@@ -240,6 +240,8 @@ def _set_value(document: Any, key_path: Sequence[str | int], value: Any) -> None
         parent[key] = value
     elif isinstance(parent, CommentedMap):
         _set_in_mapping(parent, key, value, is_root=parent is document)
+    elif key == len(parent):
+        parent.append(_flow_style(value))
     else:
         parent[key] = _flow_style(value)
 

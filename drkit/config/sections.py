@@ -135,6 +135,8 @@ class ClusterConfig(Model):
     """Identifies the cluster in recovery points, and confirms destructive commands."""
     kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
     """A file, ``ssh`` for a k3s server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
+    uid: str = ""
+    """The UID of the namespace ``kube-system``. drkit refuses any other cluster. Default: that in the backups."""
     ssh: SshConfig = SshConfig()
     """The SSH login for all nodes. ``drkit init`` creates its key, and installs it on them."""
     owner_keys: list[Annotated[str, Field(pattern=PUBLIC_KEY)]] = []

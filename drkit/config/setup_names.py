@@ -1,4 +1,4 @@
-"""Keep two setups on one machine from using the same ``cluster.name``.
+"""Keep two setups on one machine from using the same ``cluster.name``, or the same key files.
 
 A *setup* is a ``drkit.yaml`` with its vaults. Each command that uses the local records checks the name first.
 
@@ -19,6 +19,7 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.state_files import StateFile
 from drkit.config.loader import load_config
 from drkit.config.model import Config
+from drkit.config.sections import ClusterConfig
 
 _log = logging.getLogger(__name__)
 
@@ -39,8 +40,8 @@ def require_own_name(config: Config, file: Path, *, claim: bool = False) -> None
             _record_owner(name, file)
         return
 
-    is_other_setup = _vault_urls(config).isdisjoint(_vault_urls(owner.config))
-    if is_other_setup:
+    has_other_vaults = _vault_urls(config).isdisjoint(_vault_urls(owner.config))
+    if has_other_vaults or _protect_different_clusters(config.cluster, owner.config.cluster):
         raise ConfigurationError(
             f"cluster.name: {owner.file} also uses the name {name}, so the two setups would share their records",
             f"choose another name in {file}, or remove the other file; if both have backups under this name,"
@@ -71,11 +72,31 @@ def find_name_owner(name: str, *, besides: Path) -> NameOwner | None:
     return NameOwner(file, config)
 
 
+def find_neighbor(file: Path) -> Path | None:
+    """Return another configuration that has a vault's passphrase in the directory of ``file``."""
+    file = file.resolve()
+    candidates = {*file.parent.glob("*.y*ml"), *_owners_file().read().values()} - {file}
+
+    for other in sorted(candidates):
+        with suppress(ConfigurationError):  # any other YAML file
+            passphrases = [vault.passphrase.file for vault in load_config(other).vaults.values()]
+            if any(passphrase and passphrase.parent == file.parent for passphrase in passphrases):
+                return other
+
+    return None
+
+
 def _record_owner(name: str, file: Path) -> None:
     with suppress(OSError):  # a full disk must not stop a backup here
         owners = _owners_file().read()
         if owners.get(name) != file.resolve():
             _owners_file().write(owners | {name: file.resolve()})
+
+
+def _protect_different_clusters(first: ClusterConfig, second: ClusterConfig) -> bool:
+    # If only one of them has adopted a rebuild, they are still the same setup.
+    are_comparable = first.uid and second.uid and first.restored_by == second.restored_by
+    return bool(are_comparable) and first.uid != second.uid
 
 
 def _vault_urls(config: Config) -> set[str]:

@@ -249,7 +249,7 @@ def _read_preconditions(
         assessments=assessments,
         problems=(*problems, *replication_problems(cluster.kube, snapshot)),
         nodes=tuple(cluster.nodes),
-        restores=(*running_restores(config.targets), *unfinished_restores(cluster.kube)),
+        restores=(*running_restores(config.cluster.name, config.targets), *unfinished_restores(cluster.kube)),
         local_node=find_local_node(cluster.nodes, snapshot.pods, cluster.own_pod),
         mismatched_machines=find_mismatched_machines(cluster.power, drill, assessments, snapshot.nodes),
         unreachable=unreachable_services(cluster.kube, snapshot, drill.probes, unaffected_nodes, affected_nodes),

@@ -27,6 +27,7 @@ from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)
+from drkit.vault.site import learn_identity
 
 _PING_PATH = "/api/v1/namespaces/kube-system"
 _API_WAIT_SECONDS = 240.0
@@ -42,7 +43,9 @@ def revert_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult
         ClusterBusy: a drill is running on this machine.
     """
     file = find_config(config_file)
-    cluster = open_target_cluster(load_config(file), file, reporter)
+    config = load_config(file)
+    learn_identity(config)
+    cluster = open_target_cluster(config, file, reporter)
 
     with lock_drills(cluster.name, "drill revert"):
         cluster, result = _revert_all(cluster, reporter)

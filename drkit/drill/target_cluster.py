@@ -167,6 +167,7 @@ def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -
         fail_fast_api = connect.connect_over_ssh(server_connections, FAIL_FAST_LIMITS)
     else:
         fail_fast_api = client.connect(access, FAIL_FAST_LIMITS)
+    fail_fast_api = connect.bound_to(cluster, fail_fast_api)
 
     return DrillCluster(
         name=cluster.name,

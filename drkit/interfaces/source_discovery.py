@@ -72,7 +72,7 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
     if not cluster.is_configured:
         return DiscoveryCall(config)
 
-    from drkit.cluster.kube.connect import connect_cluster  # noqa: PLC0415 - slow to import
+    from drkit.cluster.kube.connect import connect_cluster, require_own_servers  # noqa: PLC0415 - slow to import
     from drkit.cluster.nodes import inventory  # noqa: PLC0415 - slow to import
 
     api = connect_cluster(cluster)
@@ -83,6 +83,11 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
     machines = inventory.cluster_machines(cluster, api)
     nodes = tuple(inventory.connect_machine(cluster, machine) for machine in machines)
     servers = tuple(node for node, machine in zip(nodes, machines, strict=True) if machine.is_server)
+
+    # Without the API, nothing has shown that the configured machines still run this cluster.
+    api_has_answered = api is not None and api.is_checked
+    if servers and not api_has_answered:
+        require_own_servers(cluster, servers)
 
     # A machine that is both a node and a member of etcd gets only one connection.
     nodes_by_name = {node.name: node for node in nodes}

@@ -145,7 +145,7 @@ def _read(site: Site, record: KeyRecord, vault: str, expected_number: int) -> Se
     return sealed
 
 
-def _read_with_the_keys_host_key(site: Site, record: KeyRecord, vault: str) -> str | None:
+def _read_with_the_keys_host_key(site: Site, record: KeyRecord, vault: str) -> str:
     """Trust only the host key that the recovery key names. This machine may also know a newer one."""
     repository = site.vaults[vault].repository
     fingerprint = record.vaults[vault].detail
@@ -155,7 +155,7 @@ def _read_with_the_keys_host_key(site: Site, record: KeyRecord, vault: str) -> s
     with memory_file(lines.encode()) as known_hosts:
         ssh = repository.ssh.model_copy(update={"known_hosts": known_hosts})
         with open_store(vault, replace(repository, ssh=ssh), record) as store:
-            return store.read()
+            return store.newest().text
 
 
 def _compare(sealed: SealedConfiguration, local: LocalConfiguration, record: KeyRecord) -> Iterator[Finding]:

@@ -51,7 +51,7 @@ class FetchRequest:
     bucket_login: Callable[[str], BucketLogin] | None = None
     """Gets a bucket's URL, and may raise ``DrkitError``. Without it, only the vaults are tried."""
     ignore_after: datetime | None = None
-    """Ignore what a bucket has received later."""
+    """Ignore what a bucket has received later, or what was published later beside a vault."""
     vaults: tuple[VaultConfig, ...] = ()
     """The configured vaults, on a machine that has them. Their jump hosts and host keys save a scan."""
 
@@ -132,11 +132,19 @@ def _from_vault(request: FetchRequest, address: Address) -> OpenedConfiguration:
     with _trusting(vault, address.detail) as ssh:
         repository = replace(repository_from_config(vault), ssh=ssh, purpose=Purpose.RESTORE)
         with open_store("of the recovery key", repository, record) as store:
-            text = store.read()
+            for version in store.versions():
+                try:
+                    sealed = unseal(store.read(version), record, address.url)
+                except VerificationFailed:
+                    if request.ignore_after is None:  # the user must know that an earlier version is used
+                        raise
+                    continue
 
-    if not text:
-        raise _not_found_error(key, address)
-    return _decrypt(unseal(text, record, address.url), key, address)
+                is_too_new = request.ignore_after and sealed.published and sealed.published > request.ignore_after
+                if not is_too_new:
+                    return _decrypt(sealed, key, address)
+
+    raise _not_found_error(key, address)
 
 
 @contextmanager

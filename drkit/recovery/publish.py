@@ -1,6 +1,6 @@
 """Keep the sealed configuration beside the vaults current. ``drkit copy`` takes it from here to the buckets.
 
-Three rules keep a good configuration from being replaced by a worse one:
+A publication adds a version, and removes none. Three rules keep the newest version from being worse than the last:
 
 - Only one installation publishes its settings. The others, and the chart's pods, add only what they alone learn.
 - A changed address, passphrase or login must open its vault first.
@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import NamedTuple
@@ -23,12 +22,13 @@ from drkit.common.errors import DrkitError, NoRepository, PreflightFailed, Vault
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
+from drkit.recovery.addresses import reachable_vaults
 from drkit.recovery.borg_keys import has_unsaved_keys, read_borg_keys
 from drkit.recovery.collect import LocalConfiguration, collect_configuration
 from drkit.recovery.key import KeyRecord, read_record
 from drkit.recovery.risk_record import accepted_risks, recover_risks
 from drkit.recovery.sealed import CONFIG, SealedConfiguration, SealedFile, encrypt_file, seal, unseal
-from drkit.recovery.store import open_store
+from drkit.recovery.store import StoredVersion, open_store
 from drkit.vault.borg import open_vaults
 from drkit.vault.site import Site
 
@@ -50,12 +50,12 @@ class Effort(Enum):
     """Read what the vaults have in any case. Another machine may have published since."""
     TAKE_OVER = auto()
     """For the user's own commands: also make this the installation that publishes its settings."""
-    OVERWRITE = auto()
-    """Take over even from an installation whose settings this one has never seen."""
+    SUPERSEDE = auto()
+    """For a new key, and after a rebuild: take over even from an installation whose settings are unknown here."""
 
     @property
     def takes_over(self) -> bool:
-        return self in {Effort.TAKE_OVER, Effort.OVERWRITE}
+        return self in {Effort.TAKE_OVER, Effort.SUPERSEDE}
 
 
 class Publication(Value):
@@ -130,21 +130,31 @@ def require_known_settings(sealed: SealedConfiguration, record: KeyRecord) -> No
     if sealed.files and sealed.machine != record.machine and sealed.revision != record.continues:
         raise PreflightFailed(
             "another installation has published its settings and keys since, for example after a rebuild",
-            "get them with `drkit keys open --output DIR`; to replace them with these: drkit keys publish --force",
+            "get them with `drkit keys open --output DIR`, and continue with DIR/drkit.yaml",
         )
 
 
-def retire_key(site: Site, old: KeyRecord, vault: str, successor: str) -> None:
-    """Replace the configuration of a former key with the name of its successor, or raise ``DrkitError``."""
-    notice = seal(SealedConfiguration(replaced_by=successor), old)
+def read_published(site: Site, record: KeyRecord) -> SealedConfiguration | None:
+    """Return the newest configuration that this machine or a vault has, if any. Unlike ``publish``, write nothing."""
+    texts = [last_publication(record).read().text]
+    for name in reachable_vaults(site.config, record):
+        with suppress(DrkitError), open_store(name, site.vaults[name].repository, record) as store:
+            texts.append(store.newest().text)
 
-    # After a move, the former key still leads to the old place.
-    repository = replace(site.vaults[vault].repository, url=old.vaults[vault].url)
-    with open_store(vault, repository, old) as store:
-        if present := store.read():
-            with suppress(VerificationFailed):
-                unseal(present, old, f"vault {vault}")  # raises for a newer format
-            store.write(notice, expected=present)
+    versions = []
+    for text in filter(None, texts):
+        with suppress(VerificationFailed):
+            versions.append(unseal(text, record, "a vault"))
+
+    return max(versions, key=lambda sealed: sealed.number, default=None)
+
+
+def retire_key(site: Site, old: KeyRecord, vault: str, successor: str) -> None:
+    """Add a last version that only names the next key, or raise ``DrkitError``. No machine publishes after it."""
+    notice = SealedConfiguration(replaced_by=successor, published=SystemClock().now())
+
+    with open_store(vault, site.vaults[vault].repository, old) as store:
+        store.append(seal(notice, old), after=store.newest())
 
 
 def replaced_key_error(record: KeyRecord, sealed: SealedConfiguration) -> WrongKey:
@@ -175,7 +185,7 @@ class _Publisher:
             return known.sealed
 
         stored = self._read_stores()
-        newest = self._newest([*map(self._verified, stored.values()), known])
+        newest = self._newest([*(self._verified(version.text) for version in stored.values()), known])
         current = self._next_version(newest)
 
         self._write_stores(current, stored)
@@ -198,7 +208,7 @@ class _Publisher:
 
     # Reading
 
-    def _read_stores(self) -> dict[str, str | None]:
+    def _read_stores(self) -> dict[str, StoredVersion]:
         names = [name for name in self._record.vaults if name in self._site.vaults]
         if not names:
             raise PreflightFailed("the recovery key leads to none of the configured vaults", "drkit init")
@@ -209,7 +219,7 @@ class _Publisher:
                 with open_store(name, self._site.vaults[name].repository, self._record) as store:
                     if self._effort is Effort.IF_CHANGED:
                         store.outage_seconds = 0  # a backup must not wait for this, and tries again when it ends
-                    stored[name] = store.read()
+                    stored[name] = store.newest()
             except DrkitError as error:
                 self._errors.append(error)
 
@@ -217,14 +227,14 @@ class _Publisher:
             raise self._errors[0]
         return stored
 
-    def _verified(self, text: str | None) -> _Version | None:
+    def _verified(self, text: str) -> _Version | None:
         if not text:
             return None
 
         try:
             sealed = unseal(text, self._record, "a vault")
         except VerificationFailed as error:
-            _log.info("replacing what was published: %s", error.message)
+            _log.info("ignoring what was published: %s", error.message)
             return None
 
         if sealed.replaced_by:
@@ -293,19 +303,20 @@ class _Publisher:
 
     # Writing
 
-    def _write_stores(self, current: _Version, stored: Mapping[str, str | None]) -> None:
+    def _write_stores(self, current: _Version, stored: Mapping[str, StoredVersion]) -> None:
         for name, present in stored.items():
-            if present == current.text:
+            if present.text == current.text:
                 continue
 
             vault = self._site.vaults[name]
             _log.info("publishing configuration %d beside vault %s", current.sealed.number, name)
             try:
-                if present is None and name in current.sealed.borg_keys and self._last.number:
+                if not present.number and name in current.sealed.borg_keys and self._last.number:
                     vault.info()  # a disk that is not mounted must not get a directory in its place
                 with open_store(name, vault.repository, self._record) as store:
-                    store.write(current.text, expected=present)
+                    store.append(current.text, after=present)
             except DrkitError as error:
+                error.add_hint("try again: drkit keys publish")
                 error.add_hint("if the directory of the key is damaged: drkit keys rotate recovery-key")
                 self._errors.append(error)
 

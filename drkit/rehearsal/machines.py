@@ -82,6 +82,7 @@ def _rehearsal_config(production: Config, history: RestoreHistory, directory: Pa
     cluster = ClusterConfig(
         name=production.cluster.name,
         kubeconfig="ssh",
+        restored_by=history.restore_id,  # so the identity of the live cluster is not expected here
         ssh=write_host_keys(directory / "known_hosts", production, history),
         servers=[Server(**machine) for machine in list_machines(history, "server")],
         agents=[Server(**machine) for machine in list_machines(history, "agent")],

@@ -286,7 +286,8 @@ def _find_unfinished(config: Config, plan: RestorePlan) -> PreflightFailed | Non
 def find_unfinished_rebuild(config: Config, target: str) -> PreflightFailed | None:
     """Return the refusal to create a second cluster beside an unfinished one."""
     creates_cluster = target in config.targets and config.targets[target].creates_machines
-    if not creates_cluster or running_restores([target]):  # the target's lock reports a running restore later
+    is_running = running_restores(config.cluster.name, [target])  # the target's lock reports that later
+    if not creates_cluster or is_running:
         return None
 
     other = find_conflicting(read_previous(config, target))

@@ -50,7 +50,7 @@ def start_attempt(backups: Backups, target: str, *, resumed: str = "") -> Iterat
         TargetNotEmpty: another restore holds the target's lock.
         PreflightFailed: the resumed restore has finished in the meantime.
     """
-    with lock_target(target), ExitStack() as stack:
+    with lock_target(backups.config.cluster.name, target), ExitStack() as stack:
         stack.callback(remove_unused_recoveries)
         journal = open_journal(target, resumed or _new_id(target, datetime.now(UTC)))
         earlier = read_history(journal.path) if resumed else RestoreHistory(journal.path.stem, ())

@@ -7,7 +7,6 @@ from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 
-from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Timestamp, Value
 from drkit.steps.policies import Operation
@@ -61,7 +60,7 @@ class ListedRestore(Value):
 
 def list_restores(cluster: str, journals: Sequence[Path]) -> Iterator[ListedRestore]:
     """Yield the restores of this cluster among the journals."""
-    running = _running_journals(journals)
+    running = _running_journals(cluster, journals)
 
     for summary in read_summaries(journals):
         plan = summary.plan
@@ -87,7 +86,7 @@ def list_restores(cluster: str, journals: Sequence[Path]) -> Iterator[ListedRest
 
 def list_running_restores(cluster: str) -> tuple[ListedRestore, ...]:
     """Return the restores that are running now. This reads no other journal."""
-    restores = list_restores(cluster, _running_journals(journal_paths()))
+    restores = list_restores(cluster, _running_journals(cluster, journal_paths()))
     return tuple(restore for restore in restores if restore.state is RestoreState.RUNNING)
 
 
@@ -103,17 +102,20 @@ def describe_selection(only: Sequence[str], paths: Sequence[str]) -> str:
     return f"{join_truncated(paths, _MAX_NAMED)} in {names}" if paths else names
 
 
-def _running_journals(journals: Sequence[Path]) -> list[Path]:
+def _running_journals(cluster: str, journals: Sequence[Path]) -> list[Path]:
     """Return the journal of the restore that holds the lock, for each locked target of these journals.
 
-    That is the journal that was written last. It need not be the newest, because an older restore can be resumed.
+    That is the cluster's journal that was written last. It need not be the newest, as an older restore can be resumed.
     """
     running = []
     for target in sorted({path.parent.name for path in journals}):
-        # Journals may be deleted meanwhile. max() raises ValueError if none is left.
-        with suppress(FileNotFoundError, PreflightFailed, ValueError):
-            if running_restores([target]):
-                running.append(max(journal_paths(target), key=lambda path: path.stat().st_mtime))
+        if not running_restores(cluster, [target]):
+            continue
+
+        with suppress(FileNotFoundError, StopIteration):  # journals may be deleted meanwhile
+            last_written_first = sorted(journal_paths(target), key=lambda path: path.stat().st_mtime, reverse=True)
+            summaries = read_summaries(last_written_first)
+            running.append(next(summary.path for summary in summaries if summary.plan.cluster == cluster))
 
     return running
 

@@ -14,8 +14,9 @@ from urllib.parse import urlsplit
 
 from drkit.cluster import health_urls
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, list_items
-from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.api import list_items
+from drkit.cluster.kube.client import HttpApi, connect
+from drkit.cluster.kube.connect import query_cluster_uid
 from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig
 from drkit.cluster.kube.restore_record import query_restore_record
 from drkit.cluster.nodes.identify import NodeLogin, identify_node, pin_host_keys
@@ -61,11 +62,10 @@ def inspect_cluster(site: Site, kubeconfig: Path, reporter: Reporter) -> Refill:
     with reporter.task("checking the identity of the nodes"), process.thread_pool(_PARALLEL_LOGINS, "login") as pool:
         nodes = list(pool.map(lambda node: _identify(site, node, access), NodeView.read_all(api)))
 
-    namespace = api.get(_KUBE_SYSTEM)
-    created = fields.creation_time(namespace)
+    created = fields.creation_time(api.get(_KUBE_SYSTEM))
     return Refill(
         kubeconfig=kubeconfig,
-        cluster_uid=fields.text(namespace, "metadata", "uid"),
+        cluster_uid=query_cluster_uid(api),
         created=created,
         new_since=max(created, datetime.now(UTC) - NEW_PERIOD),
         is_begun=bool(record),
@@ -98,7 +98,7 @@ def _identify(site: Site, node: NodeView, access: ApiAccess) -> RebuiltNode:
 def require_same_cluster(refill: Refill, restore_id: str) -> None:
     """Raise ``PreflightFailed`` unless the kubeconfig leads to the cluster that an interrupted refill has left."""
     api = _connect(refill)
-    is_same = fields.text(api.get(_KUBE_SYSTEM), "metadata", "uid") == refill.cluster_uid
+    is_same = query_cluster_uid(api) == refill.cluster_uid
     last_restore = query_restore_record(api).get("restore", restore_id)
 
     hint = "start again without --resume"
@@ -119,6 +119,7 @@ def as_live_cluster(site: Site, refill: Refill) -> Iterator[Site]:
     with state.workspace(Path(gettempdir())) as scratch:
         settings = {
             "kubeconfig": refill.kubeconfig,
+            "uid": refill.cluster_uid,
             "ssh": pin_host_keys(scratch / "known_hosts", logins, cluster.ssh),
             # Without k3s servers, the steps use the kubeconfig. The list of agents can give any node its address.
             "servers": [],
@@ -196,7 +197,7 @@ def _read_old_servers(config: Config, topology: ClusterTopology) -> tuple[OldMac
     return tuple(servers)
 
 
-def _connect(refill: Refill) -> KubeClient:
+def _connect(refill: Refill) -> HttpApi:
     return connect(load_kubeconfig(refill.kubeconfig))
 
 

@@ -120,7 +120,7 @@ def _remove_abandoned(config: Config, target: str, reporter: Reporter) -> Stoppe
         if not (summary.plan.request.temporary and can_remove):
             continue
 
-        with lock_target(name), reporter.task("removing an interrupted rehearsal"):
+        with lock_target(config.cluster.name, name), reporter.task("removing an interrupted rehearsal"):
             removed = destroy_restore(config, factory.create_provider(config, name, reporter), summary.restore_id)
 
         reporter.warn(describe_abandoned([summary.restore_id]))
@@ -155,7 +155,7 @@ def stop_rehearsals(
     get_target(site.config, target)  # raises for an unknown name
 
     removed: list[ResourceResult] = []
-    with lock_target(target):
+    with lock_target(site.config.cluster.name, target):
         for summary, expires in _read_active(site.config, target):
             if expiring is None or expiring == expires:
                 removed += _remove_rehearsal(site, target, summary, reporter)
@@ -237,7 +237,7 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
     if not settings.supports_rehearsals:
         return ()
 
-    with lock_target(target):
+    with lock_target(config.cluster.name, target):
         removed: tuple[ResourceResult, ...] = ()
         if settings.creates_machines:
             removed = tuple(reap_restores(config, factory.create_provider(config, target, reporter), now))

@@ -64,7 +64,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
             " disks, and reverts its changes to DNS and load balancer"
         )
 
-    with lock_target(target):
+    with lock_target(config.cluster.name, target):
         return DestroyedRestore(restore=restore_id, resources=destroy_restore(config, provider, restore_id))
 
 

@@ -39,7 +39,7 @@ from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.accepted_risks import record_acceptance
 from drkit.service.status.jobs import EXTERNAL_SCHEDULE
 from drkit.service.status.storage_location import ONSITE
-from drkit.setup.config_file import BACKUP_SCHEDULES
+from drkit.setup.config_file import BACKUP_SCHEDULES, OTHER_SETUP_HINT
 from drkit.setup.discover import (
     DNS_READ_TOKEN_VARIABLE,
     DNS_TOKEN_VARIABLE,
@@ -125,7 +125,7 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
     for name, old in old_vaults.items():
         is_unused = old.url.startswith(PLACEHOLDER_VAULT_URL) or has_no_backup
         if old.is_remote and not is_unused:
-            raise UsageError(f"--vault: {file} already uses {old.url}", "for another setup, add --config FILE")
+            raise UsageError(f"--vault: {file} already uses {old.url}", OTHER_SETUP_HINT)
 
         changes["vaults", name, "url"] = urls[name]
         changes["vaults", name, "ssh"] = vault_login(name) if location.startswith("ssh://") else None

@@ -31,6 +31,7 @@ from drkit.setup.vault_keys import make_vault_keys, vault_login
 from drkit.vault.points.archive_names import slug
 
 SCHEMA_FILE = "drkit.schema.json"
+OTHER_SETUP_HINT = "another setup needs a directory of its own: add --config NEW_DIR/drkit.yaml"
 BACKUP_SCHEDULES = {"cluster": "0 3 * * *", "databases": "0 */6 * * *"}
 
 _MAX_NAME_LENGTH = 63
@@ -125,6 +126,8 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
         yield _line(f"  kubeconfig: {yaml_scalar(discovery.kubeconfig)}", "permissions: drkit/cluster/rbac*.yaml")
     else:
         yield _disabled("  kubeconfig: kubeconfig", "a file, or `ssh` to use a k3s server's admin account")
+    if discovery.uid:
+        yield _line(f"  uid: {yaml_scalar(discovery.uid)}", "drkit refuses any other cluster")
 
     yield _line(f"  ssh: {_format_login(discovery.login)}", "root, or a user with sudo")
     yield from _node_entries(discovery)
@@ -386,36 +389,25 @@ def _one_line(text: str) -> str:
     return printable(" ".join(text.split()))
 
 
-def write_config(path: Path, text: str, *, force: bool) -> None:
-    """Write the configuration file atomically.
+def write_config(path: Path, text: str) -> None:
+    """Write a new configuration file atomically.
 
     Raises:
-        UsageError: the file exists and ``force`` is false.
+        UsageError: the file exists.
         ConfigurationError: the file cannot be written.
     """
-    if not force and (path.exists() or path.is_symlink()):
-        raise file_exists_error(path)
-
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             temporary.write_text(text, encoding="utf-8")
-            if force:
-                temporary.replace(path)
-            else:
-                os.link(temporary, path)  # unlike a rename, this fails if the file appeared meanwhile
+            os.link(temporary, path)  # unlike a rename, this fails if the file exists
         except FileExistsError as error:
-            raise file_exists_error(path) from error
+            raise UsageError(f"{path} already exists", OTHER_SETUP_HINT) from error
         finally:
             temporary.unlink(missing_ok=True)
     except OSError as error:
         raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from error
-
-
-def file_exists_error(path: Path) -> UsageError:
-    """Return the error for a configuration file that already exists."""
-    return UsageError(f"{path} already exists", "choose another file with --config, or overwrite it with --force")
 
 
 def make_credentials(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:

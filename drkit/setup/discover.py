@@ -24,6 +24,7 @@ from drkit.cluster.cnpg import current_primary
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.client import HttpApi
+from drkit.cluster.kube.connect import query_cluster_uid
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
@@ -100,6 +101,8 @@ class DiscoveredCluster(Value):
 
     name: str
     kubeconfig: Path | None = None
+    uid: str = ""
+    """The value for ``cluster.uid``."""
     login: SshLogin = SshLogin()
     machines: tuple[NodeView, ...] = ()
     """The cluster's nodes."""
@@ -182,6 +185,7 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
     return DiscoveredCluster(
         name=options.name,
         kubeconfig=file,
+        uid=search.attempt("namespace kube-system", partial(query_cluster_uid, kube), "") if kube else "",
         login=login,
         machines=nodes,
         project=hetzner_project,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 from collections.abc import Callable
@@ -142,7 +143,7 @@ def choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster, di
 
     If the user cannot be asked, a single database is backed up beside the configuration, and a cluster gets no vault.
     """
-    default_name = discovery.database or "k3s"
+    default_name = _find_free_name(discovery.database or "k3s", request.file)
     default_directory = str(request.file.with_name("backups").absolute())
 
     if dialog.interactive:
@@ -156,6 +157,12 @@ def choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster, di
             vault = default_directory
 
     return discovery.replace(name=name, vault=vault)
+
+
+def _find_free_name(preferred: str, file: Path) -> str:
+    """Return the first of ``NAME``, ``NAME-2``, … that no other setup on this machine has."""
+    names = itertools.chain([preferred], (f"{preferred}-{number}" for number in itertools.count(2)))
+    return next(name for name in names if find_name_owner(name, besides=file) is None)
 
 
 def _ask_for_name(dialog: Dialog, default: str, file: Path) -> str:

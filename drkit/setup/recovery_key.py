@@ -1,7 +1,8 @@
 """Make a recovery key, and hand it over to the user: for ``drkit init`` and ``drkit keys``.
 
 The secret of a new key is a *draft* in a file beside ``drkit.yaml``, so an interrupted command continues with the same
-key. The former key works until the new one has opened the vaults, and the user has stored it.
+key. Only ``drkit keys rotate recovery-key`` retires the former key, once the new one has opened the vaults and the user
+has stored it. When ``drkit init`` needs a new key because the vaults have moved, the former one stays valid.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ from drkit.recovery.key import (
 from drkit.recovery.publish import (
     Effort,
     Publication,
-    keep_published,
     last_publication,
     publish,
+    read_published,
     require_known_settings,
     retire_key,
 )
-from drkit.recovery.sealed import SealedConfiguration, seal, unseal
+from drkit.recovery.sealed import SealedConfiguration, seal
 from drkit.recovery.store import store_url
 from drkit.recovery.trial import KeyTrial, try_key
 from drkit.setup.dialog import Dialog
@@ -61,14 +62,14 @@ from drkit.vault.ssh_commands import with_key
 _log = logging.getLogger(__name__)
 
 
-def publish_everywhere(site: Site, reporter: Reporter, *, overwrite: bool = False) -> SealedConfiguration:
+def publish_everywhere(site: Site, reporter: Reporter, *, effort: Effort = Effort.TAKE_OVER) -> SealedConfiguration:
     """Publish this machine's settings beside the vaults and in each locked copy. A bucket's failure is a warning.
 
     Raises:
         PreflightFailed: there is no recovery key.
         DrkitError: see ``publish``.
     """
-    sealed = publish(site, require_record(site.file), Effort.OVERWRITE if overwrite else Effort.TAKE_OVER)
+    sealed = publish(site, require_record(site.file), effort)
     _update_copies(site, reporter)
     return sealed
 
@@ -125,7 +126,7 @@ def ensure_recovery_key(file: Path, dialog: Dialog, *, upload: bool) -> Iterator
     site = open_site(file)
     record = _usable_record(site.config, file)
     if record is None:
-        yield from make_recovery_key(file, dialog, upload=upload)
+        yield from make_recovery_key(file, dialog, upload=upload, retire=False)
         return
 
     _authorize(site, record, dialog, upload=upload)
@@ -139,12 +140,13 @@ def ensure_recovery_key(file: Path, dialog: Dialog, *, upload: bool) -> Iterator
 
 
 def make_recovery_key(
-    file: Path, dialog: Dialog, *, upload: bool, stored: RecoveryKey | None = None
+    file: Path, dialog: Dialog, *, upload: bool, retire: bool, stored: RecoveryKey | None = None
 ) -> Iterator[Finding]:
-    """Make a key, test it as a new machine would use it, and retire the former one. Yield what the user has to know.
+    """Make a key, test it as a new machine would use it, and yield what the user has to know.
 
     Args:
         upload: add its login to the vaults' accounts without asking.
+        retire: whether the former key is to name only its successor from now on.
         stored: the new key as a script has stored it after an earlier call. It takes the place of the paste.
 
     Raises:
@@ -163,7 +165,7 @@ def make_recovery_key(
     with dialog.working() as progress, progress.task("testing the recovery key"):
         if former:
             _inherit(site, former, record)
-        publish(site, record, Effort.OVERWRITE)
+        publish(site, record, Effort.SUPERSEDE)
         try_key(fetch_configuration(FetchRequest(key=key, vaults=tuple(config.vaults.values())), progress))
 
     key_file = unstored_key_file(file, record)
@@ -180,7 +182,13 @@ def make_recovery_key(
             return
 
     # In the other order, a kill would leave a former key that still works, but gets no more updates.
-    remarks = list(_retire(site, former, record)) if former else []
+    remarks = []
+    if former and retire:
+        remarks = list(_retire(site, former, record))
+    elif former:
+        message = f"keep the former key {former.name} too: it still opens the backups at its own addresses"
+        remarks = [Finding(severity=Severity.NOTE, subject=RECOVERY_KEY, message=message)]
+
     write_record(file, record)
     draft_file(file).unlink()
 
@@ -243,11 +251,7 @@ def _authorize(site: Site, record: KeyRecord, dialog: Dialog, *, upload: bool) -
 
 def _inherit(site: Site, former: KeyRecord, record: KeyRecord) -> None:
     """Start from what was published for the former key. The chart's pods may have added to it."""
-    if addresses.reachable_vaults(site.config, former):
-        keep_published(site, None, Effort.COMPARE)
-
-    if text := last_publication(former).read().text:
-        old = unseal(text, former, "this machine")
+    if old := read_published(site, former):
         require_known_settings(old, former)
 
         start = SealedConfiguration(number=old.number, borg_keys=old.borg_keys, accepted_risks=old.accepted_risks)
@@ -280,16 +284,18 @@ def _hand_over(key: RecoveryKey, dialog: Dialog) -> bool:
 def _retire(site: Site, former: KeyRecord, record: KeyRecord) -> Iterator[Finding]:
     unstored_key_file(site.file, former).unlink(missing_ok=True)
 
-    for name in former.vaults.keys() & site.vaults.keys():
+    # An address that this setup has left may be the only way to the backups that are still there.
+    for name in addresses.reachable_vaults(site.config, former):
         try:
             retire_key(site, former, name, successor=record.name)
         except DrkitError as error:
             _log.info("cannot retire the former key at %s: %s", former.vaults[name].url, error.message)
-            message = f"the former key may still open an old configuration at {former.vaults[name].url}"
+            message = f"the former key is not marked as retired at {former.vaults[name].url}"
             yield Finding(severity=Severity.WARNING, subject=RECOVERY_KEY, message=message)
 
-    message = f"it replaces the recovery key {former.name}"
-    yield Finding(severity=Severity.OK, subject=RECOVERY_KEY, message=message)
+    message = f"it replaces {former.name}, which gets no later secret, but still opens those published so far"
+    hint = "if that key was stolen: drkit runbook drkit-machine-stolen"
+    yield Finding(severity=Severity.OK, subject=RECOVERY_KEY, message=message, hint=hint)
 
 
 def _stored(record: KeyRecord) -> Finding:

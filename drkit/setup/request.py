@@ -19,14 +19,13 @@ class InitRequest:
     Attributes:
         file: the configuration to create or complete, as the user named it.
         options: where to look for the cluster, and where to store its backups.
-        database: the name of the only database, for a setup without a cluster.
+        database: the name of a database to add, whose connection string is in the environment or is asked for.
         choices: the options that add settings to a new or an existing configuration.
         rehearsal_budget: what scheduled rehearsals may cost per month. 0 declines them.
         host_key: the fingerprint of the vaults' host key, if the user trusts it in advance.
         upload_keys: add drkit's SSH keys to the vaults' account without asking.
         kubernetes: run the jobs inside the cluster, with the Helm chart.
-        config_only: stop after writing a new configuration and its keys.
-        force: overwrite an existing configuration.
+        config_only: stop after writing the configuration and its keys.
     """
 
     file: Path
@@ -38,7 +37,6 @@ class InitRequest:
     upload_keys: bool = False
     kubernetes: bool = False
     config_only: bool = False
-    force: bool = False
 
 
 def default_config() -> Path:

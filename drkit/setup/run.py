@@ -6,7 +6,6 @@ the user runs the same command again.
 
 from __future__ import annotations
 
-import logging
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -17,15 +16,20 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, UsageError, VaultUnreachable
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
+from drkit.config.cluster_identity import expected_uid
 from drkit.config.loader import load_config
+from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
+from drkit.config.setup_names import find_name_owner, find_neighbor
 from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.run import read_status
-from drkit.setup import config_file, questions
+from drkit.setup import questions
+from drkit.setup.bind_cluster import bind_cluster
 from drkit.setup.chart.offer_downloads import offer_downloads
 from drkit.setup.chart.values import enable_chart
 from drkit.setup.complete_config import find_unused_location, relocate_vaults
+from drkit.setup.config_file import OTHER_SETUP_HINT
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import (
     NO_TOKEN,
@@ -46,15 +50,13 @@ from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_locat
 from drkit.vault.points.applications import Application
 from drkit.vault.site import open_site, read_own_config
 
-_log = logging.getLogger(__name__)
-
 
 @dataclass(frozen=True, kw_only=True)
 class InitResult:
     """What ``drkit init`` has done.
 
     Attributes:
-        created: the new configuration and its keys; None if an existing one was completed.
+        created: the keys of a new setup, or of a cluster or database that was added; otherwise None.
         next_step: what the user has to do besides the findings of the status, if anything.
         applications: with ``--config-only``, what the first backup will protect. Otherwise the status has them.
         steps: the outcome of each step that follows the writing. A failed step has not stopped the others.
@@ -82,17 +84,17 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         location = parse_vault_location(request.options.vault)
         request = replace(request, options=replace(request.options, vault=location))
 
-        created = None
-        if request.force or not request.file.exists():
-            created = _create_setup(request, dialog, reporter)
-            list_login(file)
-            if next_step := _find_next_step(request, created.found):
-                with offering_owner_keys(owner_key):
-                    applications = find_applications(load_config(file), reporter) if request.config_only else ()
-                return InitResult(created=created, next_step=next_step, applications=applications)
+        if request.file.exists():
+            created = _extend_setup(request, dialog, reporter)
         else:
-            _reuse_setup(request, reporter)
-            list_login(file)
+            _require_unused_place(request)
+            created = _write_setup(request, dialog, reporter)
+        list_login(file)
+
+        if next_step := _find_next_step(request, created):
+            with offering_owner_keys(owner_key):
+                applications = find_applications(load_config(file), reporter) if request.config_only else ()
+            return InitResult(created=created, next_step=next_step, applications=applications)
 
         if request.kubernetes:
             enable_chart(file)
@@ -127,8 +129,8 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         return InitResult(created=created, next_step=next_step, steps=tuple(steps), status=status)
 
 
-def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> SetupResult:
-    """Find out what to back up, and write a configuration and keys for it."""
+def _write_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> SetupResult:
+    """Find out what to back up, and write the settings and keys for it."""
     options = request.options
     if request.database:
         discovery = DiscoveredCluster(name=options.name, vault=options.vault, database=request.database)
@@ -157,9 +159,7 @@ def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> S
     dialog.show(discovery)
     discovery = questions.choose_name_and_vault(request, discovery, dialog)
 
-    result = write_setup(
-        SetupRequest(to=request.file, found=discovery, dsn=connection_string, token=token, force=request.force)
-    )
+    result = write_setup(SetupRequest(to=request.file, found=discovery, dsn=connection_string, token=token))
     new_files = ", ".join(path.name for path in result.created)
     dialog.show(f"written: {request.file}, and beside it: {new_files or 'no new key'}")
     return result
@@ -193,55 +193,103 @@ def _connect_or_ask_again(request: InitRequest, dialog: Dialog) -> None:
         list_login(file)
 
 
-def _find_next_step(request: InitRequest, discovery: DiscoveredCluster) -> str:
-    """Return what the user has to do before a new setup can take a backup, or an empty string."""
+def _find_next_step(request: InitRequest, created: SetupResult | None) -> str:
+    """Return what the user has to do before the setup can take a backup, or an empty string."""
     command = "drkit init --kubernetes" if request.kubernetes else "drkit init"
     if owner_key := request.options.login.key:
         command += f" --ssh-key {shlex.quote(str(owner_key))}"
 
-    if not (discovery.database or discovery.machines):
-        return f"{command} --force --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
-    if not discovery.vault:
+    if created and not (created.found.database or created.found.machines):
+        return f"{command} --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
+    if _has_placeholder(load_config(request.file)):
         return f"{command} --vault ssh://USER@HOST:PORT/./DIR"
     if request.config_only:
         return f"review the file, then run: {command}"
     return ""
 
 
-def _reuse_setup(request: InitRequest, reporter: Reporter) -> None:
-    _log.info("keeping %s: it exists, and --force was not given", request.file)
-    _require_same_setup(request)
-    update_schema(request.file)
+def _require_unused_place(request: InitRequest) -> None:
+    """Refuse a new setup that would share its key files or its records with another one."""
+    if neighbor := find_neighbor(request.file):
+        raise UsageError(f"the keys of {neighbor} are in that directory", OTHER_SETUP_HINT)
 
-    if request.options.vault:
-        for message in relocate_vaults(request.file.resolve(), request.options.vault):
+    if owner := find_name_owner(request.options.name, besides=request.file):
+        raise UsageError(f"{owner.file} already uses the name {request.options.name}", "choose another --name")
+
+
+def _extend_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> SetupResult | None:
+    """Add the database or the cluster that the options name, and return the result if the setup did not have it."""
+    file = request.file.resolve()
+    config, _ = read_own_config(file)
+    options = request.options
+
+    has_new_source = _has_new_source(request, config)
+    _require_same_setup(request, config, has_new_source=has_new_source)
+    update_schema(file)
+
+    if not has_new_source:
+        with offering_owner_keys(options.login.key):
+            bind_cluster(file, options.kubeconfig)
+
+    if options.vault:
+        for message in relocate_vaults(file, options.vault):
             reporter.note(message)
 
+    if not has_new_source:
+        return None
 
-def _require_same_setup(request: InitRequest) -> None:
-    """Refuse options that describe another setup, and a template: a file with neither a cluster nor a database."""
-    config, _ = read_own_config(request.file)
+    # A vault that is missing goes beside the others.
+    options = replace(options, name=config.cluster.name, vault=_vault_location(load_config(file)))
+    return _write_setup(replace(request, options=options), dialog, reporter)
+
+
+def _has_new_source(request: InitRequest, config: Config) -> bool:
+    databases = [entry.name for entry in config.databases if isinstance(entry, DsnDatabase)]
+    if request.database:
+        return request.database not in databases
+
+    cluster = config.cluster
+    if request.options.kubeconfig:
+        return not (cluster.servers or expected_uid(cluster))
+
+    return not (cluster.is_configured or databases)  # the first run has found nothing
+
+
+def _require_same_setup(request: InitRequest, config: Config, *, has_new_source: bool) -> None:
+    """Refuse options that contradict the configuration. ``bind_cluster`` tests the kubeconfig."""
     cluster = config.cluster
     options = request.options
 
-    kubeconfig = options.kubeconfig.absolute() if options.kubeconfig else None
-    given_and_configured = (
-        (options.name, cluster.name),
-        (kubeconfig, cluster.kubeconfig),
-        (options.login.known_hosts, cluster.ssh.known_hosts),
-        (options.login.port, cluster.ssh.port),
-    )
-    is_other_cluster = any(given != configured for given, configured in given_and_configured if given)
+    given_and_configured = {
+        "--name": (options.name, cluster.name),
+        "--ssh-known-hosts": (options.login.known_hosts, cluster.ssh.known_hosts),
+        "--ssh-port": (options.login.port, cluster.ssh.port),
+    }
+    for option, (given, configured) in given_and_configured.items():
+        is_added = has_new_source and not configured
+        if given and given != configured and not is_added:
+            message = f"{request.file} already exists, with another value for {option}"
+            raise UsageError(message, f"to add to it, omit {option}; {OTHER_SETUP_HINT}")
 
-    databases = [entry.name for entry in config.databases if isinstance(entry, DsnDatabase)]
-    is_other_database = bool(request.database) and request.database not in databases
-    is_template = not (cluster.is_configured or databases)
-    if is_other_cluster or is_other_database or is_template or request.config_only:
-        raise config_file.file_exists_error(request.file)
+    # The vaults of the other sources must not move because the user meant a place for the new one.
+    is_other_place = options.vault and options.vault.rstrip("/") != _vault_location(config)
+    if has_new_source and is_other_place and not _has_placeholder(config):
+        message = f"{request.file} already exists, and has its vaults elsewhere"
+        raise UsageError(message, f"to add to it, omit --vault; {OTHER_SETUP_HINT}")
 
-    has_placeholder = any(vault.url.startswith(PLACEHOLDER_VAULT_URL) for vault in config.vaults.values())
-    if has_placeholder and not options.vault:
+    if _has_placeholder(config) and not (options.vault or has_new_source):
         raise UsageError(f"{request.file} has no place for backups yet", "add --vault ssh://USER@HOST:PORT/./DIR")
+
+
+def _vault_location(config: Config) -> str:
+    """Return the directory that has the first vault."""
+    first_vault = next(iter(config.vaults.values()))
+    location, _, _ = first_vault.url.rstrip("/").rpartition("/")
+    return location
+
+
+def _has_placeholder(config: Config) -> bool:
+    return any(vault.url.startswith(PLACEHOLDER_VAULT_URL) for vault in config.vaults.values())
 
 
 def _show_steps(dialog: Dialog, steps: Iterable[Finding]) -> list[Finding]:

@@ -10,7 +10,7 @@ from drkit.common import state
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.service.in_cluster.chart_release import ChartRelease
-from drkit.service.schedule.install_service import install_schedule
+from drkit.service.schedule.install_service import choose_unit_name, install_schedule
 from drkit.service.schedule.job_records import lock_name
 from drkit.setup.chart.node_image import is_pushed, restore_image
 from drkit.setup.chart.secrets import update_secrets
@@ -38,7 +38,7 @@ def start_jobs(file: Path, reporter: Reporter, *, may_ask: bool = True) -> Itera
     local_scheduler = state.lock_holder(lock_name(site.config.cluster.name))
     if local_scheduler:
         message = "this machine runs the jobs too"
-        hint = "after helm install: sudo systemctl disable --now drkit"
+        hint = f"after helm install: sudo systemctl disable --now {choose_unit_name(site.config)}"
         yield Finding(severity=Severity.WARNING, subject=_SUBJECT, message=message, hint=hint)
 
 

@@ -12,11 +12,12 @@ from urllib.parse import urlsplit
 
 from drkit.cluster import host_keys
 from drkit.common import process
-from drkit.common.errors import HostKeyError, NoRepository, VaultUnreachable
+from drkit.common.errors import HostKeyError, NoRepository, VaultUnreachable, WrongKey
 from drkit.config.loader import load_config
 from drkit.config.sections import VaultConfig
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE
 from drkit.setup.vault_keys import has_generated_key
+from drkit.vault.borg import BorgVault
 from drkit.vault.site import open_site
 from drkit.vault.ssh_multiplexer import shared_connection
 
@@ -47,9 +48,24 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
             authorize_keys(vault, file.with_name(AUTHORIZED_KEYS_FILE), ask, upload=upload)
 
     site = open_site(file)
-    for name in remote:
+    is_new_setup = not site.verifier.keys  # the first backup creates the signing key
+
+    for name, vault in site.vaults.items():
+        if name in remote or (is_new_setup and os.path.exists(vault.repository.url)):  # noqa: PTH110 - never raises
+            _open_vault(vault, is_new_setup=is_new_setup)
+
+
+def _open_vault(vault: BorgVault, *, is_new_setup: bool) -> None:
+    try:
         with suppress(NoRepository):  # the login has worked, and the first backup creates the repository
-            site.vaults[name].info()
+            vault.info()
+    except WrongKey as error:
+        if is_new_setup:
+            error.hint = (
+                "another setup has its backups there; choose a directory for this one: drkit init --vault NEW_PLACE\n"
+                "to continue that setup on this machine instead: drkit runbook drkit-machine-lost"
+            )
+        raise
 
 
 def authorize_keys(vault: VaultConfig, keys: Path, ask: Callable[[str], bool], *, upload: bool) -> None:

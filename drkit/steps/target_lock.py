@@ -10,8 +10,8 @@ from drkit.common.errors import TargetNotEmpty
 from drkit.vault.points import archive_names
 
 
-def lock_target(target: str) -> AbstractContextManager[None]:
-    """Lock the target against other restores, teardowns and adoptions on this machine, without waiting.
+def lock_target(cluster: str, target: str) -> AbstractContextManager[None]:
+    """Lock a setup's target against its other restores, teardowns and adoptions on this machine, without waiting.
 
     Raises:
         TargetNotEmpty: another restore holds the lock.
@@ -21,14 +21,14 @@ def lock_target(target: str) -> AbstractContextManager[None]:
         hint = "wait for it to finish; if it is only a rehearsal, you can end that process with kill"
         return TargetNotEmpty(f"target {target} is being restored by {holder}", hint)
 
-    return state.exclusive_lock(_lock_name(target), "drkit restore", wait=0, make_error=refuse)
+    return state.exclusive_lock(_lock_name(cluster, target), "drkit restore", wait=0, make_error=refuse)
 
 
-def running_restores(targets: Iterable[str]) -> list[str]:
+def running_restores(cluster: str, targets: Iterable[str]) -> list[str]:
     """Describe the restores to these targets that are running on this machine."""
-    holders = ((target, state.lock_holder(_lock_name(target))) for target in targets)
+    holders = ((target, state.lock_holder(_lock_name(cluster, target))) for target in targets)
     return [f"target {target}, by {holder}" for target, holder in holders if holder is not None]
 
 
-def _lock_name(target: str) -> str:
-    return f"restore-{archive_names.slug(target)}"
+def _lock_name(cluster: str, target: str) -> str:
+    return f"restore-{archive_names.slug(cluster)}.{archive_names.slug(target)}"

@@ -19,7 +19,7 @@ from drkit.cluster import lease
 from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import kubeconfig
 from drkit.cluster.kube.client import HttpApi, connect
-from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.kube.connect import bound_to, connect_cluster
 from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS, RequestLimits
 from drkit.cluster.nodes.base import Node
@@ -147,7 +147,12 @@ class AdminApi:
             return _ApiRoute(self._connect_with_kubeconfig, tunnel=None)
 
         access, tunnel = open_api_access(self._locate(), self._context.stack)
-        return _ApiRoute(partial(connect, access), tunnel)
+        return _ApiRoute(partial(self._connect_as_admin, access), tunnel)
+
+    def _connect_as_admin(self, access: ApiAccess, limits: RequestLimits) -> HttpApi:
+        api = connect(access, limits)
+        is_live_cluster = isinstance(self._context.target, LiveTarget)
+        return bound_to(self._context.config.cluster, api) if is_live_cluster else api
 
     def _connect_with_kubeconfig(self, limits: RequestLimits) -> HttpApi:
         return cast("HttpApi", connect_cluster(self._context.config.cluster, limits))

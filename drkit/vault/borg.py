@@ -524,8 +524,8 @@ class BorgVault:
         answers = self._ask_guard(guard.KEY_SLOTS, [{"url": borg_command.escape(url)} for url in urls])
         return [self._parse_slot(answer) for answer in answers]
 
-    def replace_key_slot(self, text: str, *, expected: str | None) -> str:
-        """Replace the key if it is the ``expected`` one, and return the key afterwards. None creates the repository."""
+    def replace_key_slot(self, text: str, *, expected: str) -> str:
+        """Replace the key if it is the ``expected`` one, and return the key afterwards."""
         request = {"url": self.repository.location, "text": text, "expected": expected}
         (answer,) = self._ask_guard(guard.KEY_SLOTS, [request])
 

@@ -9,6 +9,7 @@ They reveal a point that was deleted from a vault without a trace.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
@@ -22,6 +23,7 @@ from drkit.common import process
 from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, NoSuchPoint, UsageError
 from drkit.common.progress import Reporter
+from drkit.config.cluster_identity import expected_uid, identity_record, update_identity
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.setup_names import require_own_name
@@ -35,6 +37,8 @@ from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog, read_catalog
 from drkit.vault.points.missing_archives import explain_missing_archives, missing_points, read_all_recorded_archives
 from drkit.vault.points.signing import Verifier, load_verifier
+
+_log = logging.getLogger(__name__)
 
 
 class ListedBackups(NamedTuple):
@@ -187,7 +191,45 @@ def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tu
     file = find_config(config_file)
     config = load_config(file)
     require_own_name(config, file, claim=claim_name)
+    learn_identity(config)
     return config, file
+
+
+def learn_identity(config: Config) -> None:
+    """Without ``cluster.uid``, record which cluster the backups come from. They are read only once for that."""
+    cluster = config.cluster
+    if cluster.uid or not cluster.is_configured or identity_record(cluster).read().has_read_backups:
+        return
+
+    try:
+        uid = _read_cluster_uid(config)
+    except DrkitError as error:
+        process.check_interrupt()
+        _log.info("cannot read which cluster the backups come from: %s", error.message)
+        return
+
+    update_identity(cluster, uid=uid or expected_uid(cluster), has_read_backups=True)
+
+
+def _read_cluster_uid(config: Config) -> str:
+    verifier = load_verifier(config)
+    if not verifier.keys:  # the first backup creates the signing key
+        return ""
+
+    vaults = open_vaults(config)
+    for vault in vaults.values():
+        vault.outage_seconds = 0  # the command itself reports an outage
+
+    catalog = read_catalog(config.cluster.name, vaults, verifier)
+    for summary in (point.summary for point in catalog.points):
+        is_from_this_cluster = summary.restored_by == config.cluster.restored_by and not summary.delegated
+        if is_from_this_cluster and summary.cluster_uid:
+            return summary.cluster_uid
+
+    for problem in catalog.problems:
+        if problem.transient:
+            raise problem
+    return ""
 
 
 def open_site(
@@ -216,6 +258,7 @@ def open_site(
         config, _ = read_own_config(file, claim_name=claim_name)
     else:
         config = load_config(file)
+        learn_identity(config)
 
     if lock_wait is not None:
         capped = {

@@ -25,6 +25,7 @@ from drkit.common import process, shutdown
 from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.state import exclusive_lock, write_durably
+from drkit.config.cluster_identity import identity_record
 from drkit.config.loader import load_config
 from drkit.vault.borg_command import vault_identity
 from drkit_lab import containers, docker_engine, generated_files, releases, routing_config
@@ -150,16 +151,19 @@ def _remove(engine: DockerClient, lab: str) -> int:
     removed = containers.remove_all(engine, lab)
 
     lab_files = locate_lab_files(lab)
-    _forget_vaults(lab_files)
+    _forget_records(lab_files)
     lab_files.remove()
 
     return removed
 
 
-def _forget_vaults(lab_files: LabFiles) -> None:
-    """Drop the local vault records, because the next lab's Storage Box may reuse the address."""
+def _forget_records(lab_files: LabFiles) -> None:
+    """Drop the local records, because the next lab has the same name, and its Storage Box may reuse the address."""
     with suppress(ConfigurationError):
-        for vault in load_config(lab_files.config).vaults.values():
+        config = load_config(lab_files.config)
+        identity_record(config.cluster).remove()
+
+        for vault in config.vaults.values():
             prepare_vaults.remove_vault_records(vault_identity(vault.url))
 
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
-from drkit.recovery.key import SECRET_PREFIX
+from drkit.config.loader import load_config
+from drkit.recovery.key import SECRET_PREFIX, require_record
+from drkit.recovery.store import VaultStore, open_store
+from drkit.vault.borg import repository_from_config
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.site import Site
 
@@ -26,6 +30,19 @@ def create_recovery_key(site: Site) -> Path:
     """Make a key for a ``drkit.yaml`` that was written by hand, and return its file."""
     site.run(*CREATE_KEY)
     return take_recovery_key(site.path, site.path)
+
+
+def recovery_store(site: Site) -> AbstractContextManager[VaultStore]:
+    """Open the repository with the sealed configuration, beside the first vault of the site's present key."""
+    record = require_record(site.config)
+    name = next(iter(record.vaults))
+    return open_store(name, repository_from_config(load_config(site.config).vaults[name]), record)
+
+
+def published_versions(site: Site) -> list[str]:
+    """Return the names of the versions of the sealed configuration, newest first."""
+    with recovery_store(site) as store:
+        return store.versions()
 
 
 def authorize_recovery_login(server: BorgServer, config_directory: Path) -> None:

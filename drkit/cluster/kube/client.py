@@ -13,7 +13,7 @@ import json
 import logging
 import os
 import socket
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, NoReturn
@@ -87,11 +87,31 @@ class HttpApi:
     """
 
     def __init__(self, transport: HttpTransport | SshTransport) -> None:
-        self._transport = transport
+        self._unchecked_transport = transport
+        self._check: Callable[[HttpApi], None] | None = None
+
+    def checked_by(self, check: Callable[[HttpApi], None]) -> HttpApi:
+        """Return a client that sends nothing else until ``check`` has returned once. It gets an unchecked client."""
+        checked = HttpApi(self._unchecked_transport)
+        checked._check = check
+        return checked
+
+    @property
+    def is_checked(self) -> bool:
+        """Whether the check of ``checked_by`` has passed."""
+        return self._check is None
+
+    @property
+    def _transport(self) -> HttpTransport | SshTransport:
+        if check := self._check:
+            check(HttpApi(self._unchecked_transport))
+            self._check = None
+
+        return self._unchecked_transport
 
     @property
     def server(self) -> str:
-        return self._transport.server
+        return self._unchecked_transport.server
 
     def connection(self) -> ApiEndpoint:
         """Return the address and credentials for opening a streaming connection."""
@@ -99,7 +119,7 @@ class HttpApi:
 
     def close(self) -> None:
         """Close the idle connections, and the SSH tunnel if there is one."""
-        self._transport.close()
+        self._unchecked_transport.close()
 
     def get(self, path: str) -> Object:
         return self._get_json(path)

@@ -48,7 +48,7 @@ SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _IN_CLUSTER_HINT = "in-cluster requires a pod with a service account; otherwise set a kubeconfig path"
 
 UNAUTHORIZED_HINT = (
-    "the credentials in cluster.kubeconfig are not accepted: renew them; "
+    "the credentials in cluster.kubeconfig are not accepted: renew them with `drkit init --kubeconfig FILE`; "
     "in a pod, run helm upgrade to recreate the ServiceAccount"
 )
 _PLUGIN_SECONDS = 60.0
@@ -117,6 +117,52 @@ def load_kubeconfig(path: Path, context: str = "") -> ApiAccess:
         ConfigurationError: the file is missing or invalid, or uses an unsupported feature.
     """
     return _load_context(path, _read_file(path), context, remote=False)
+
+
+def has_several_entries(path: Path) -> bool:
+    """Return whether a kubeconfig has more than one cluster or user. Raises as ``load_kubeconfig``."""
+    document = _parse_document(path, _read_file(path))
+    return any(len(fields.items(document, section)) > 1 for section in ("clusters", "users"))
+
+
+def render_kubeconfig(access: ApiAccess) -> str:
+    """Return a kubeconfig with one context. Its certificates are inline, but a token file stays a reference."""
+
+    def encode(pem: bytes) -> str:
+        return base64.b64encode(pem).decode()
+
+    credentials = access.credentials
+    cluster = {
+        "server": access.server,
+        "tls-server-name": access.server_name,
+        "certificate-authority-data": encode(access.authority),
+    }
+    user: dict[str, object] = {
+        "client-certificate-data": encode(credentials.certificate),
+        "client-key-data": encode(credentials.key),
+        "token": credentials.token,
+        "tokenFile": str(credentials.token_file or ""),
+    }
+
+    if plugin := credentials.plugin:
+        command, *arguments = plugin.argv
+        user["exec"] = {
+            "apiVersion": plugin.api_version,
+            "command": command,
+            "args": arguments,
+            "env": [{"name": name, "value": value} for name, value in plugin.environment.items()],
+            "interactiveMode": "Never",
+        }
+
+    document = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": "drkit",
+        "contexts": [{"name": "drkit", "context": {"cluster": "drkit", "user": "drkit"}}],
+        "clusters": [{"name": "drkit", "cluster": cluster}],
+        "users": [{"name": "drkit", "user": {key: value for key, value in user.items() if value}}],
+    }
+    return json.dumps(document, indent=2) + "\n"
 
 
 def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAccess:

@@ -14,6 +14,9 @@ from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.kube.restorable import RESTORE_RECORD
 from drkit.common.errors import KubeRefused
 
+REHEARSAL_KEY = "rehearsal"
+"""Is in the record of a rehearsal that was rebuilt from the datastore, and so has the UIDs of the live cluster."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -40,17 +43,22 @@ def query_restore_record(kube: KubeClient) -> dict[str, str]:
 
 
 def read_restore_id(kube: KubeClient) -> str:
-    """Return the result of ``query_restore_id``, or an empty string if the API refuses.
+    """Return the result of ``query_restore_id``, or an empty string if the API refuses. See ``read_restore_record``."""
+    return read_restore_record(kube).get("restore", "")
+
+
+def read_restore_record(kube: KubeClient) -> dict[str, str]:
+    """Return the result of ``query_restore_record``, or an empty record if the API refuses.
 
     Raises:
         KubeUnreachable: the API does not respond.
         KubeRefused: the refusal is marked as transient.
     """
     try:
-        return query_restore_id(kube)
+        return query_restore_record(kube)
     except KubeRefused as error:
         if error.transient:
             raise
 
         _log.info("assuming that no restore built this cluster: reading its record failed with status %s", error.status)
-        return ""
+        return {}

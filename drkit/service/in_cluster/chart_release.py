@@ -14,7 +14,9 @@ from typing import Self
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeClient, Object, get_if_exists, list_items
+from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.kube.kubeconfig import load_in_cluster_access
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.views.pods import PodView
 from drkit.common.errors import ConfigurationError, PreflightFailed
@@ -86,6 +88,10 @@ class ChartRelease:
             ConfigurationError: the section ``kubernetes`` or the kubeconfig is not configured.
         """
         namespace = chart_settings(config).namespace
+
+        # In a rebuilt cluster, a pod has to find out that it must wait for the adoption, and has to be uninstalled.
+        if config.is_in_pod:
+            return cls(connect(load_in_cluster_access(), LIMITS), namespace)
 
         api = connect_cluster(config.cluster, LIMITS)
         if api is None:

@@ -6,6 +6,7 @@ writes and starts the unit runs as root. The service runs as the current user.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import subprocess
@@ -23,7 +24,7 @@ from drkit.config.secrets import ENVIRONMENT_FILE
 from drkit.config.sections import Secret
 from drkit.providers.plugins import is_disposable
 from drkit.service.schedule.job_records import read_scheduler_facts
-from drkit.service.schedule.systemd_unit import cluster_marker, generate_unit
+from drkit.service.schedule.systemd_unit import generate_unit, setup_marker
 from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)
@@ -112,7 +113,7 @@ def _install(config: Config, file: Path, reporter: Reporter | None) -> str:
 
     hint = _RETRY if _is_root() else f"on a terminal, where sudo can ask for your password: {_RETRY}"
     try:
-        name = _choose_unit_name(config)
+        name = choose_unit_name(config)
         result = _run_as_root(["sh", "-c", _INSTALL_SCRIPT, "sh", str(_UNITS), name], unit_text, reporter)
     except (OSError, process.DeadlineExceeded) as error:
         raise PreflightFailed(f"cannot install the service: {error}", hint) from error
@@ -157,18 +158,19 @@ def _secret_variables(config: Config) -> list[str]:
     return sorted(variables)
 
 
-def _choose_unit_name(config: Config) -> str:
-    """Return ``drkit.service``, or ``drkit-CLUSTER.service`` if the former belongs to another cluster."""
-    default_unit = _UNITS / "drkit.service"
-    if not default_unit.exists():
-        return default_unit.name
+def choose_unit_name(config: Config) -> str:
+    """Return the first of ``drkit.service``, ``drkit-CLUSTER.service``, … that is this setup's, or else is free."""
+    cluster = slug(config.cluster.name)
+    marker = setup_marker(config.cluster.name, state.state_dir())
 
-    installed_lines = default_unit.read_text(encoding="utf-8").splitlines()
-    if cluster_marker(config.cluster.name) in installed_lines:
-        return default_unit.name
+    installed = {unit.name: unit for unit in _UNITS.glob("drkit*.service") if unit.is_file()}
+    for name, unit in installed.items():
+        if marker in unit.read_text(encoding="utf-8").splitlines():
+            return name
 
-    _log.info("keeping %s: it does not belong to cluster %s", default_unit.name, config.cluster.name)
-    return f"drkit-{slug(config.cluster.name)}.service"
+    numbered = (f"drkit-{cluster}-{number}.service" for number in itertools.count(2))
+    names = itertools.chain(["drkit.service", f"drkit-{cluster}.service"], numbered)
+    return next(name for name in names if name not in installed)
 
 
 def _run_as_root(argv: list[str], stdin: str, reporter: Reporter | None) -> process.Completed:

@@ -99,7 +99,7 @@ def render_unit(cluster: str, installation: Installation, *, on_servers: bool, d
 # Changes to drkit.yaml are picked up automatically.
 [Unit]
 Description=drkit: scheduled backups and verification of {_escape_value(cluster)}
-{cluster_marker(cluster)}
+{setup_marker(cluster, installation.state)}
 Wants=network-online.target
 After=network-online.target time-sync.target
 
@@ -151,9 +151,12 @@ WantedBy=multi-user.target
 """
 
 
-def cluster_marker(cluster: str) -> str:
-    """Return the line that marks a unit as the scheduler of this cluster. systemd ignores keys with ``X-``."""
-    return f"X-Drkit-Cluster={_escape_value(cluster)}"
+def setup_marker(cluster: str, state_directory: Path) -> str:
+    """Return the line that marks a unit as the scheduler of one setup. systemd ignores keys with ``X-``.
+
+    The name alone is not enough, because it is unique only within a state directory, such as that of one user.
+    """
+    return f"X-Drkit-Setup={_escape_value(f'{cluster} in {state_directory}')}"
 
 
 def _escape_value(value: str) -> str:

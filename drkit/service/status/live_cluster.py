@@ -14,7 +14,7 @@ from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.views.nodes import NodeView
-from drkit.common.errors import DrkitError, KubeUnreachable, NodeUnreachable
+from drkit.common.errors import DrkitError, KubeUnreachable, NodeUnreachable, OtherCluster
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
@@ -52,7 +52,13 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
         return LiveCluster(health=None)
 
     with closing(api):  # a process that serves metrics reads the status again and again
-        health = _read_health(api, config)
+        try:
+            health = _read_health(api)
+        except OtherCluster as error:
+            return LiveCluster(_health_after(error, config), (risk("cluster", error.message, error.hint),))
+        except DrkitError as error:
+            health = _health_after(error, config)
+
         if health.is_down or not with_findings:
             return LiveCluster(health)
 
@@ -67,12 +73,8 @@ def _health_after(error: DrkitError, config: Config) -> ClusterHealth:
     return ClusterHealth(Answer.UNKNOWN, error.message, "drkit check")
 
 
-def _read_health(api: KubeApi, config: Config) -> ClusterHealth:
-    try:
-        nodes = NodeView.read_all(api)
-    except DrkitError as error:
-        return _health_after(error, config)
-
+def _read_health(api: KubeApi) -> ClusterHealth:
+    nodes = NodeView.read_all(api)
     unready = [node.name for node in nodes if not node.ready]
     detail = f"{len(nodes) - len(unready)} of {len(nodes)} nodes are ready"
     if unready:

@@ -31,6 +31,7 @@ from drkit.config.sections import source_names
 from drkit.recovery.addresses import why_outdated
 from drkit.recovery.install import move_to_disk
 from drkit.recovery.key import read_record
+from drkit.recovery.publish import Effort
 from drkit.restore.previous_runs import find_adoptable, find_conflicting, find_database_restore, read_previous
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import RestoreReport, build_report
@@ -40,6 +41,7 @@ from drkit.service.schedule.job_records import adoption_time
 from drkit.setup.adoption.real_rebuild import record_real_rebuild
 from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
+from drkit.setup.bind_cluster import record_cluster_uid
 from drkit.setup.lock import lock_setup
 from drkit.setup.recovery_key import publish_everywhere
 from drkit.setup.start_jobs import start_jobs
@@ -163,6 +165,7 @@ class _Adoption:
         if self._history:
             with self._reporter.task("switching the configuration to the new cluster"):
                 switch_config(self._file, self._history)
+        record_cluster_uid(self._file)
         self._is_configured = True
 
         after = load_config(self._file)
@@ -195,7 +198,8 @@ class _Adoption:
             yield Finding(message=f"the recovery key {reason}", hint="drkit init")
             return
 
-        sealed = publish_everywhere(site, self._reporter, overwrite=self._history is not None)
+        effort = Effort.SUPERSEDE if self._history else Effort.TAKE_OVER
+        sealed = publish_everywhere(site, self._reporter, effort=effort)
         if sealed.missing:
             message = f"the recovery key would not get {', '.join(sealed.missing)}"
             yield Finding(message=message, hint="drkit keys publish")

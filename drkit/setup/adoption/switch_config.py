@@ -6,8 +6,6 @@ Host keys and kubeconfig go into new files. One atomic write of ``drkit.yaml`` t
 
 from __future__ import annotations
 
-import base64
-import json
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,7 +16,7 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube.client import connect
-from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig
+from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig, render_kubeconfig
 from drkit.cluster.kube.restore_record import read_restore_id
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
@@ -28,6 +26,7 @@ from drkit.common.errors import DrkitError, NodeUnreachable
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import join_host_port
 from drkit.config import loader
+from drkit.config.cluster_identity import expected_uid
 from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import Server, SshConfig
@@ -52,7 +51,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
     Raises:
         NodeUnreachable: the first k3s server does not accept the login. ``drkit.yaml`` is unchanged.
     """
-    with lock_target(history.plan.target):
+    with lock_target(history.plan.cluster, history.plan.target):
         config = loader.load_config(file)
 
         if config.cluster.restored_by == history.restore_id:
@@ -61,6 +60,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
             changes = _Switch(file, config, history).prepare()
 
             previous = loader.read_settings(loader.read_config_text(file), changes)
+            previous["cluster", "uid"] = expected_uid(config.cluster) or None
             _previous_settings(file, history.restore_id).write(list(previous.items()))
             loader.update_config(file, changes)
 
@@ -127,6 +127,7 @@ class _Switch:
             ("cluster", "ssh"): login,
             ("cluster", "kubeconfig"): self._as_setting(self._choose_kubeconfig(ssh)),
             ("cluster", "restored_by"): self._history.restore_id,
+            ("cluster", "uid"): None,  # the adoption asks the new cluster next
         }
 
         for name in self._targets_for_live_cluster():
@@ -189,7 +190,7 @@ class _Switch:
         for port in ports:
             url = f"https://{join_host_port(self._first_server.address, port)}"
             access = replace(old_access, server=url, server_name=_API_SERVER_NAME)
-            state.write_durably(file, _render_kubeconfig(access))
+            state.write_durably(file, render_kubeconfig(access))
 
             if self._reaches_new_cluster(load_kubeconfig(file)):
                 return file
@@ -263,30 +264,3 @@ class _Switch:
             if isinstance(result, MovedTraffic):
                 addresses.extend(result.addresses)
         return addresses
-
-
-def _render_kubeconfig(access: ApiAccess) -> str:
-    def encode(pem: bytes) -> str:
-        return base64.b64encode(pem).decode()
-
-    cluster = {
-        "server": access.server,
-        "tls-server-name": access.server_name,
-        "certificate-authority-data": encode(access.authority),
-    }
-    user = {
-        "client-certificate-data": encode(access.credentials.certificate),
-        "client-key-data": encode(access.credentials.key),
-        "token": access.credentials.token,
-        "tokenFile": str(access.credentials.token_file or ""),
-    }
-
-    document = {
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": "drkit",
-        "contexts": [{"name": "drkit", "context": {"cluster": "drkit", "user": "drkit"}}],
-        "clusters": [{"name": "drkit", "cluster": cluster}],
-        "users": [{"name": "drkit", "user": {key: value for key, value in user.items() if value}}],
-    }
-    return json.dumps(document, indent=2) + "\n"

@@ -24,6 +24,7 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.common.certificate_authorities import private_authorities
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.values import Value, to_document
+from drkit.config.cluster_identity import expected_uid
 from drkit.config.in_pod import (
     AUTHORITIES_KEY,
     DATABASES_SIGNING_KEY,
@@ -266,6 +267,7 @@ def _describe_cluster(config: Config, nodes: Sequence[NodeView], restore: str) -
     return PodSetup(
         restore=restore,
         restored_by=config.cluster.restored_by,
+        uid=expected_uid(config.cluster),
         servers=servers,
         has_failover=config.failover is not None,
         ssh_user=config.cluster.ssh.user,

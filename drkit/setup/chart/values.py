@@ -46,7 +46,7 @@ def enable_chart(file: Path) -> None:
     """
     config = load_config(file)
     if config.cluster.kubeconfig is None:
-        raise ConfigurationError("--kubernetes needs the cluster's API", "drkit init --force --kubeconfig FILE")
+        raise ConfigurationError("--kubernetes needs the cluster's API", "drkit init --kubernetes --kubeconfig FILE")
     require_usable_in_pods(config)
 
     if config.kubernetes is None:

@@ -226,6 +226,8 @@ class PointContents(Value):
     """The point has what an undo was about to overwrite. It is no backup, and is restored only by its id."""
     restored_by: str = ""
     """The id of the restore that built the cluster, if one did. The id of a later restore sorts after it."""
+    cluster_uid: str = ""
+    """The UID of the cluster's namespace ``kube-system``; empty if there is no cluster, or it was never reached."""
     manual: bool = False
     """The user has run ``drkit backup``. Neither a schedule nor another command has made the point."""
     keep_until: Timestamp | None = None
@@ -280,6 +282,7 @@ class Descriptor(PointContents):
             follows=self.follows,
             before_undo=self.before_undo,
             restored_by=self.restored_by,
+            cluster_uid=self.cluster_uid,
             manual=self.manual,
             keep_until=self.keep_until,
             note=self.note,
@@ -302,6 +305,7 @@ class Summary(Value):
     follows: tuple[str, ...] = ()
     before_undo: bool = False
     restored_by: str = ""
+    cluster_uid: str = ""
     manual: bool = False
     keep_until: Timestamp | None = None
     note: str = ""

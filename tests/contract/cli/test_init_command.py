@@ -161,8 +161,8 @@ def test_template_is_written_without_a_cluster_and_never_overwritten(
     assert load_config(tmp_path / "drkit.yaml").cluster.kubeconfig is None
     before = (tmp_path / "drkit.yaml").read_text()
     status, output = init(tmp_path)
-    assert status == 2
-    assert "--force" in output
+    assert status == 0
+    assert "--kubeconfig FILE" in output
     assert (tmp_path / "drkit.yaml").read_text() == before
     assert init(tmp_path, "--vault", "ftp://somewhere")[0] == 2
 
@@ -172,4 +172,4 @@ def test_unreachable_api_is_reported_and_skipped(tmp_path: Path, monkeypatch: py
     status, output = init(tmp_path, "--kubeconfig", str(kubeconfig(tmp_path, "http://127.0.0.1:9")))
     assert status == 0
     assert "not found: kubeconfig" in output
-    assert load_config(tmp_path / "drkit.yaml").cluster.kubeconfig == tmp_path / "kubeconfig"
+    assert load_config(tmp_path / "drkit.yaml").cluster.kubeconfig == tmp_path / "cluster.kubeconfig"

@@ -11,7 +11,7 @@ from drkit.common import formats
 from drkit.config.loader import update_config
 from tests.support.copied_site import add_copy
 from tests.support.postgres.archived_server import Shop, shop
-from tests.support.recovery_key import create_recovery_key
+from tests.support.recovery_key import create_recovery_key, published_versions
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
 
@@ -73,8 +73,7 @@ def test_newer_point_and_configuration_are_reported_and_left_alone(site: Site, s
     key = create_recovery_key(site)
     later_version(site, "POINT", "CONFIGURATION").run("backup")
 
-    (configuration,) = site.path.glob("vault-recovery/*/config")
-    sealed = configuration.read_bytes()
+    sealed = published_versions(site)
     archives = set(site.archives())
 
     assert NEWER in site.run("extract", "--output=out", expect=16).err
@@ -84,10 +83,10 @@ def test_newer_point_and_configuration_are_reported_and_left_alone(site: Site, s
     assert f"{NEWER} a summary" in warnings
     assert f"{NEWER} a record of the kind configuration" in warnings
 
-    for command in ("prune", "verify", "keys publish --force", "keys rotate passphrase databases"):
+    for command in ("prune", "verify", "keys publish", "keys rotate passphrase databases"):
         assert NEWER in site.run(*command.split(), expect=16).err, command
 
-    assert configuration.read_bytes() == sealed
+    assert published_versions(site) == sealed
     assert archives < set(site.archives())
 
 

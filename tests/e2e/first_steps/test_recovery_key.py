@@ -11,19 +11,29 @@ import stat
 import subprocess
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from drkit.common.clock import format_timestamp
 from drkit.common.progress import PlainReporter
 from drkit.config.loader import load_config, update_config
-from drkit.recovery.key import SECRET_PREFIX
+from drkit.recovery.key import SECRET_PREFIX, parse_key
 from drkit.recovery.publish import keep_published
+from drkit.recovery.sealed import unseal
 from drkit.rehearsal.blank_machine import blank_machine
 from drkit.vault.site import open_site
 from drkit_lab.packages import ensure_conda_programs
 from drkit_lab.storage_box_server import run_storage_box
-from tests.support.recovery_key import CREATE_KEY, PasswordManager, create_recovery_key, take_recovery_key
+from tests.support.recovery_key import (
+    CREATE_KEY,
+    PasswordManager,
+    create_recovery_key,
+    published_versions,
+    recovery_store,
+    take_recovery_key,
+)
 from tests.support.runbooks import Block, document
 from tests.support.site import BORG, DRKIT, PASSPHRASE, Site, finish
 from tests.support.terminal import converse
@@ -65,9 +75,15 @@ def key_risks(site: Site) -> str:
     return "; ".join(finding["message"] for finding in findings if finding["severity"] == "error")
 
 
-def stored_file(site: Site) -> Path:
-    (file,) = site.path.glob("vault-recovery/*/config")
-    return file
+def newest_text(site: Site) -> str:
+    with recovery_store(site) as store:
+        return store.newest().text
+
+
+def plant(site: Site, text: str) -> None:
+    """Add a version, as the owner of the storage can."""
+    with recovery_store(site) as store:
+        store.append(text, after=store.newest())
 
 
 def test_key_of_the_first_day_restores_after_edits_and_rotations(
@@ -95,23 +111,51 @@ def test_key_of_the_first_day_restores_after_edits_and_rotations(
 
 
 def test_rolled_back_or_forged_configuration_is_refused(site: Site, key: Path, new_machine: NewMachine) -> None:
-    old = stored_file(site).read_text()
+    old = newest_text(site)
     update_config(site.config, {("vaults", "databases", "keep", "daily"): 14})
     site.run("backup")
 
-    stored_file(site).write_text(old)
+    plant(site, old)
     assert "was rolled back" in refusal(new_machine(), key, 13)
     shutil.rmtree(site.path / "state")
     assert "was rolled back" in key_risks(site)
 
     lines = old.splitlines()
     lines[-6] = lines[-6].swapcase()
-    stored_file(site).write_text("\n".join(lines))
+    plant(site, "\n".join(lines))
     assert "damaged or forged" in refusal(new_machine(), key, 13)
+
+    last_intact = opened(new_machine(), key, "--ignore-after=2999-01-01")
+    assert last_intact.points()
 
     site.run("keys", "publish")
     blank = opened(new_machine(), key)
     assert load_config(blank.path / ".config/drkit/drkit.yaml").vaults["databases"].keep.daily == 14
+
+
+def test_retired_key_opens_each_earlier_version_and_no_later_secret(
+    site: Site, key: Path, new_machine: NewMachine
+) -> None:
+    former = shutil.copy(key, site.path / "former")
+    update_config(site.config, {("notify", "urls"): [{"env": "NOTIFY_URL"}]})
+    site.environment["NOTIFY_URL"] = "json://later/"
+
+    with recovery_store(site) as store:
+        first_versions = store.versions()
+        output = site.run(*CREATE_KEY, f"--recovery-key={create_recovery_key(site)}").out
+        assert "still opens those published so far" in output
+
+        notice, *kept = store.versions()
+        assert kept == first_versions
+        retired = unseal(store.read(notice), parse_key(former.read_text(), "former").new_record(), "the store")
+
+    assert "was replaced by" in refusal(new_machine(), former, 12)
+
+    assert retired.published
+    before_rotation = format_timestamp(retired.published - timedelta(seconds=1))
+    earlier = opened(new_machine(), former, f"--ignore-after={before_rotation}")
+    assert (earlier.path / ".config/drkit/keys/vaults.databases.passphrase").exists()
+    assert not (earlier.path / ".config/drkit/keys/notify.urls.0").exists()
 
 
 def test_overwritten_key_of_a_volume_is_repaired(site: Site, new_machine: NewMachine) -> None:
@@ -159,10 +203,11 @@ def test_blank_machine_restores_wherever_a_rotation_is_killed(site: Site, new_ma
 
 @pytest.mark.hours
 def test_backup_publishes_only_what_has_changed_or_was_lost(site: Site, key: Path, new_machine: NewMachine) -> None:
-    before = stored_file(site).read_text()
-    stored_file(site).write_text("a backup would fail to read this")
+    before = newest_text(site)
+    plant(site, "a backup would replace this, if it looked")
     assert "not published" not in site.run("backup").err
-    stored_file(site).write_text(before)
+    assert newest_text(site) != before
+    plant(site, before)
 
     update_config(site.config, {("vaults", "databases", "keep", "daily"): 14})
     assert key_risks(site) == ""
@@ -205,9 +250,9 @@ def test_wrong_or_unset_secret_does_not_replace_the_published_one(
 @pytest.mark.hours
 def test_scheduler_publishes_an_edit_before_the_next_backup(site: Site, key: Path, new_machine: NewMachine) -> None:
     def edit_and_wait(seconds: int) -> None:
-        before = stored_file(site).read_bytes()
+        before = published_versions(site)
         update_config(site.config, {("stall_timeout",): seconds})
-        until(lambda: stored_file(site).read_bytes() != before, 300, 0.5)
+        until(lambda: published_versions(site) != before, 300, 0.5)
 
     scheduler = site.start("schedule", "run")
     try:
@@ -263,7 +308,9 @@ def test_second_machine_publishes_only_after_it_has_taken_over(site: Site, key: 
     assert "another installation" in site.run("keys", "publish", expect=16).err
     assert published_timeout() == 500
 
-    site.run("keys", "publish", "--force")
+    # With the record of an opened configuration, the first machine has seen what it supersedes.
+    shutil.copy(opened(new_machine(), key).path / ".config/drkit/drkit.recovery.json", site.path)
+    site.run("keys", "publish")
     assert published_timeout() == 600
 
 
@@ -310,8 +357,10 @@ def test_moved_vault_is_opened_by_its_address_and_needs_a_new_key(
     assert "drkit-machine-lost" in refusal(new_machine(), key, 10)
     assert len(opened(new_machine(), key, f"--address={site.path}/moved").points()) == 2
 
-    site.run("init")
+    former = shutil.copy(key, site.path / "former")
+    assert "keep the former key" in site.run("init").out
     assert opened(new_machine(), take_recovery_key(site.path, site.path)).points()
+    assert opened(new_machine(), former, f"--address={site.path}/moved")
 
 
 @pytest.mark.hours
@@ -320,7 +369,7 @@ def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_dat
     with run_storage_box(tmp_path) as box:
         shutil.copy(box.known_hosts, site.path / "known_hosts")
         options = f"--database=shop --vault=ssh://{getpass.getuser()}@127.0.0.1:{box.port}/./k3s --config=drkit.yaml"
-        init = Block(f"ssh-agent sh -ec 'ssh-add {box.full_key}; drkit init {options} --upload-keys --force'", status=0)
+        init = Block(f"ssh-agent sh -ec 'ssh-add {box.full_key}; drkit init {options} --upload-keys'", status=0)
 
         assert SECRET_PREFIX not in str(site.run_block(init))
         (file,) = site.path.glob("*.recovery-key")
@@ -370,7 +419,8 @@ def test_key_file_of_borg_and_commands_reach_the_blank_machine(
 def test_passphrase_is_read_without_drkit(site: Site) -> None:
     age = Path(ensure_conda_programs("age-1.3.1", ["age ==1.3.1"], ["age"])["age"])
     site.environment["PATH"] = f"{age.parent}:{os.environ['PATH']}"
-    shutil.copy(stored_file(site), site.path)
+    (store,) = site.path.glob("vault-recovery/*")
+    shutil.copytree(store, site.path / "store")
 
     by_hand = next(block for block in document("docs/design/formats.md").blocks if "sealed.json" in block.text)
     assert site.run_block(by_hand).out == f"{PASSPHRASE}\n"

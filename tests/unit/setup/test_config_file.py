@@ -195,14 +195,12 @@ def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:
     assert not validator.is_valid(yaml.load(single.replace("keep:", "kep:")))
 
 
-def test_existing_file_is_overwritten_only_with_force(tmp_path: Path) -> None:
+def test_existing_file_is_never_overwritten(tmp_path: Path) -> None:
     file = tmp_path / "etc/drkit.yaml"
-    write_config(file, "first", force=False)
+    write_config(file, "first")
     with pytest.raises(UsageError, match="already exists"):
-        write_config(file, "second", force=False)
+        write_config(file, "second")
     assert file.read_text() == "first"
-    write_config(file, "second", force=True)
-    assert file.read_text() == "second"
     assert [path.name for path in file.parent.iterdir()] == ["drkit.yaml"]
 
 

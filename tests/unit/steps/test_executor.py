@@ -273,8 +273,9 @@ def test_finished_restore_is_not_resumed() -> None:
 def test_concurrent_restore_to_the_same_target_is_refused() -> None:
     refused: list[str] = []
 
-    def work(_: StepCall) -> None:
-        (holder,) = running_restores(["elsewhere", "spare"])
+    def work(call: StepCall) -> None:
+        (holder,) = running_restores(call.context.config.cluster.name, ["elsewhere", "spare"])
+        assert running_restores("another-setup", ["spare"]) == []
         assert holder.startswith("target spare, by process")
         with pytest.raises(TargetNotEmpty, match="is being restored by process") as raised:
             _run(_plan(_step("fail")), {"fail": _never})

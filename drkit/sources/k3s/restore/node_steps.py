@@ -204,6 +204,7 @@ def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
         nodes=frozenset(machines.node_names().values()),
         successors=machines.successors(),
         local_classes=storage_moves(context).local_classes,
+        is_rehearsal=context.policies.isolates_workloads,
     )
 
 

@@ -32,6 +32,7 @@ from drkit.cluster.kube.restorable import (
     strip_generated_fields,
     unbind_claim,
 )
+from drkit.cluster.kube.restore_record import REHEARSAL_KEY
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.workloads import controller_identity, pod_spec
@@ -103,6 +104,7 @@ class CleanupRequest:
         replaced_volumes: PersistentVolumes that count as lost, although they are not on a node's disk.
         successors: the new node for each old node's name.
         local_classes: the storage classes that local-path serves in place of their own driver.
+        is_rehearsal: whether to mark the cluster as a clone, which no setup takes for the live one.
     """
 
     restore: str
@@ -112,6 +114,7 @@ class CleanupRequest:
     replaced_volumes: frozenset[str] = frozenset()
     successors: Mapping[str, str] = field(default_factory=dict)
     local_classes: frozenset[str] = frozenset()
+    is_rehearsal: bool = field(default=False, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -298,7 +301,8 @@ def _unpack(packed: str) -> Any:
 
 def _record_restore(records: Collection[str], request: CleanupRequest) -> Iterator[Operation]:
     if RESTORE_RECORD not in records:
-        record = build_restore_record(request.restore)
+        marks = {REHEARSAL_KEY: "true"} if request.is_rehearsal else {}
+        record = build_restore_record(request.restore, **marks)
         yield Operation("apply", RESTORE_RECORD_PATH, describe_object(CONFIG_MAPS, record), record)
 
 

@@ -64,7 +64,6 @@ from drkit.steps import restore_journal
 from drkit.steps.base import RecoveryStep, RestoreContext, StepCall
 from drkit.steps.recovered_points import RECOVERED, create_point_directory, recovered_descriptor
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restore_summaries import journal_paths
 from drkit.steps.results import RecoveredPoints
 from drkit.vault.base import ConfiguredVaults
 from drkit.vault.points import archive_names, signing
@@ -123,8 +122,8 @@ def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
     """
     reported_losses = None
     if context.request.accept_failures:
-        # Only the newest restore can be resumed before its recovery is done, so this is its journal.
-        journal = restore_journal.read_history(journal_paths(context.plan.target)[0])
+        path = restore_journal.open_journal(context.plan.target, context.restore_id).path
+        journal = restore_journal.read_history(path)
         reported_losses = {loss for entry in journal.entries_of(restore_journal.StatusEntry) for loss in entry.loss_ids}
 
     vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
