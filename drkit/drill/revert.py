@@ -25,9 +25,9 @@ from drkit.drill.probes import database
 from drkit.drill.side_effects import revert_side_effects
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.vault.points.archive_names import slug
+from drkit.vault.site import learn_identity
 
 _log = logging.getLogger(__name__)
-from drkit.vault.site import learn_identity
 
 _PING_PATH = "/api/v1/namespaces/kube-system"
 _API_WAIT_SECONDS = 240.0

@@ -106,5 +106,5 @@ def _require_newest(opened: OpenedConfiguration, catalog: Catalog) -> None:
     if highest_number(catalog.points) > opened.sealed.number:
         raise VaultRolledBack(
             f"the configuration at {opened.address.url} was rolled back: a recovery point names a newer one",
-            "to use the old one, add --allow-data-loss; for other places: drkit runbook drkit-machine-lost",
+            "look for the newer one with `drkit runbook drkit-machine-lost`; to use the old one, add --allow-data-loss",
         )

@@ -19,6 +19,8 @@ from drkit.cluster.sql.connection import Dsn, parse_dsn
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.redaction import register_secret
 from drkit.config.loader import load_config
+from drkit.config.model import Config
+from drkit.config.sections import DsnDatabase
 from drkit.config.setup_names import find_name_owner
 from drkit.service.monitor.deliveries import backup_switches
 from drkit.setup.chart.values import backs_up_with_write_token
@@ -36,6 +38,7 @@ from drkit.setup.discover import (
 )
 from drkit.setup.request import InitRequest
 from drkit.setup.write_files import parse_vault_location
+from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.vault.borg import require_creatable
 
 _NAME = re.compile(r"\w[\w.-]{0,62}")
@@ -83,6 +86,18 @@ def read_connection(dialog: Dialog) -> WorkingDsn:
         except DrkitError as error:
             dialog.reject(error.message)
             text = ""
+
+
+def require_same_database(name: str, config: Config) -> None:
+    """Raise ``UsageError`` if $DATABASE_URL leads to another database than the setup's one of that name."""
+    text = os.environ.get(_DSN_VARIABLE, "").strip()
+
+    for entry in config.databases:
+        if text and isinstance(entry, DsnDatabase) and entry.name == name:
+            configured = read_dsn(entry, "databases").display_name
+            if parse_dsn(text, "database").display_name != configured:
+                hint = f"to add the one in ${_DSN_VARIABLE}, give it another name with --database"
+                raise UsageError(f"the database {name} is {configured} already", hint)
 
 
 def _test_connection(text: str, dialog: Dialog, *, ask_password: bool) -> WorkingDsn:

@@ -271,6 +271,8 @@ def _require_same_setup(request: InitRequest, config: Config, *, has_new_source:
             message = f"{request.file} already exists, with another value for {option}"
             raise UsageError(message, f"to add to it, omit {option}; {OTHER_SETUP_HINT}")
 
+    questions.require_same_database(request.database, config)
+
     # The vaults of the other sources must not move because the user meant a place for the new one.
     is_other_place = options.vault and options.vault.rstrip("/") != _vault_location(config)
     if has_new_source and is_other_place and not _has_placeholder(config):

@@ -128,6 +128,9 @@ def test_init_adds_databases_and_a_cluster(site: Site, clusters: TwoClusters, sm
     site.run(*WRITE, "--database=invoices", "--vault=vault")
     site.run(*WRITE, f"--kubeconfig={clusters.kubeconfig}")
 
+    site.environment["DATABASE_URL"] = site.postgres.address("postgres")
+    assert "give it another name" in site.run(*WRITE, "--database=orders", expect=2).err
+
     after = load_config(site.path / CONFIG)
     assert [entry.model_dump()["name"] for entry in after.databases] == ["orders", "invoices"]
     assert after.cluster.uid == "uid-of-prod"
@@ -148,10 +151,7 @@ def test_second_setup_shares_no_directory_name_or_vault(site: Site, clusters: Tw
 
     site.run(*WRITE, "--config=staging/drkit.yaml", "--vault=vault")
     assert load_config(site.path / "staging/drkit.yaml").cluster.name == "k3s-2"
-    assert (
-        "drkit init --config staging/drkit.yaml --vault"
-        in site.run("init", "--config=staging/drkit.yaml", expect=12).err
-    )
+    assert "another setup has its backups there" in site.run("init", "--config=staging/drkit.yaml", expect=12).err
 
     assert {file: file.read_bytes() for file in site.path.glob(".config/drkit/*")} == first_files
     assert len(site.points()) == 1

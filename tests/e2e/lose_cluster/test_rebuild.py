@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from drkit.config.loader import load_config, update_config
 from tests.support.hollow.host_programs import APT, admit_only_sudo_user, install
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.owner import init, network, owner, take_key
@@ -99,6 +100,9 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
     restore(owner)
 
     assert_shop_is_back([spare])
+    uid = spare.objects("namespaces")["kube-system"]["metadata"]["uid"]
+    assert load_config(owner.path / ".config/drkit/drkit.yaml").cluster.uid == uid
+
     (record,) = owner.path.glob("state/drkit/rehearsals/k3s/*.json")
     assert "datastore" in json.loads(record.read_text())["verified"], "an adopted rebuild counts as a rehearsal"
 
@@ -107,6 +111,27 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
 
     spare.run("k3s kubectl rollout status --timeout=180s deployment/gallery")
     assert spare.run(f"cat {STARTED_PODS}/default_gallery-* | sort --unique") == "cat.jpg\n"
+
+
+@pytest.mark.hours
+def test_server_of_another_cluster_is_neither_backed_up_nor_changed(owner: Site, network: HollowNetwork) -> None:
+    old = network.boot("old")
+    reinstalled = network.boot("reinstalled")
+    for server in (old, reinstalled):
+        server.start_k3s(FIRST_SERVER)
+    deploy_shop(owner, [old])
+
+    configure(owner, spares=[])
+    owner.run("backup")
+    update_config(owner.config, {("cluster", "servers"): [{"name": "old", "address": reinstalled.address}]})
+
+    # An undo writes as the administrator of a k3s server, whatever the kubeconfig leads to.
+    assert "is not the cluster k3s" in owner.run("undo", "shop", "--confirm=k3s", expect=16).err
+    assert "shop" not in reinstalled.objects("namespaces")
+
+    old.lose()
+    assert "is not the cluster k3s" in owner.run("backup", expect=16).err
+    assert len(owner.points()) == 1
 
 
 @pytest.mark.hours

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from drkit.config.loader import update_config
 from drkit.isolation.guard.settings import RECORD_FILE
 from drkit.isolation.machines import DIRECTORY
 from tests.support.hollow.host_programs import install
@@ -89,6 +90,11 @@ def test_workloads_start_after_the_proof_and_reach_nothing(
     assert senders(listener) == {live.address}
     assert spare.objects("cronjobs")["mail"]["spec"]["suspend"] is True
     assert spare.run(f"cat {STATIC_POD}") == "kind: Pod\n"
+
+    # In mode etcd, the clone has the UID and the certificates of the live cluster.
+    clone = {"name": "clone", "address": spare.address}
+    update_config(owner.config, {("cluster", "kubeconfig"): "ssh", ("cluster", "servers"): [clone]})
+    assert "is not the cluster" in owner.run("backup", expect=16).err
 
     started = spare.run(f"ls -tr {STARTED_PODS} | grep -o 'isolation-test\\|default_[a-z]*'").split()
     assert started[0] == "isolation-test"
