@@ -273,6 +273,7 @@ def test_database_backup_and_vault_jobs_cannot_read_drkits_secrets() -> None:
     assert {str(right) for right in rights if right.namespace not in DATABASE_NAMESPACES} == {
         "list clusters.postgresql.cnpg.io",
         "list configmaps in kube-system",
+        "list namespaces",
     }
     assert [str(right) for right in rights if right.resource == "secrets"] == ["get secrets in postgres"]
 

@@ -93,7 +93,8 @@ def test_workloads_start_after_the_proof_and_reach_nothing(
 
     # In mode etcd, the clone has the UID and the certificates of the live cluster.
     clone = {"name": "clone", "address": spare.address}
-    update_config(owner.config, {("cluster", "kubeconfig"): "ssh", ("cluster", "servers"): [clone]})
+    file = owner.path / ".config/drkit/drkit.yaml"
+    update_config(file, {("cluster", "kubeconfig"): "ssh", ("cluster", "servers"): [clone]})
     assert "is not the cluster" in owner.run("backup", expect=16).err
 
     started = spare.run(f"ls -tr {STARTED_PODS} | grep -o 'isolation-test\\|default_[a-z]*'").split()
