@@ -98,7 +98,7 @@ def test_only_one_deleted_namespace_needs_no_acceptance(
     with memory_api() as api:
         api.add(NAMESPACES, {"metadata": {"name": "shop"}})
         if api_status:
-            api.fail("namespaces/", status=api_status)
+            api.fail("namespaces/blog", status=api_status)
 
         cluster = simulation.config.cluster.model_copy(update={"kubeconfig": kubeconfig(tmp_path, api.url)})
         simulation.config = simulation.config.model_copy(update={"cluster": cluster})

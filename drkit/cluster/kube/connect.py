@@ -10,11 +10,12 @@ import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 
 from drkit.cluster.kube import client, fields, kubeconfig
 from drkit.cluster.kube.client import HttpApi
-from drkit.cluster.kube.restore_record import REHEARSAL_KEY, read_restore_record
+from drkit.cluster.kube.restore_record import REHEARSAL_KEY, query_restore_record
 from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.kube.transport import DEFAULT_LIMITS, FAIL_FAST_LIMITS, RequestLimits
 from drkit.cluster.nodes.base import Node
@@ -22,6 +23,8 @@ from drkit.cluster.nodes.inventory import connect_node
 from drkit.common.errors import ConfigurationError, KubeRefused, OtherCluster, SourceFailed
 from drkit.config.cluster_identity import expected_uid, update_identity
 from drkit.config.sections import IN_CLUSTER, ClusterConfig, Server
+
+_NOT_VISIBLE = frozenset({HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND})
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +69,7 @@ def require_own_cluster(cluster: ClusterConfig, api: HttpApi) -> None:
     try:
         actual = query_cluster_uid(api)
     except KubeRefused as error:
-        if expected or error.transient:
+        if expected:
             raise
         _log.info("not recording which cluster this is: %s", error.message)
         return
@@ -98,7 +101,13 @@ def query_cluster_uid(api: HttpApi) -> str:
     uids = {fields.name(namespace): fields.text(namespace, "metadata", "uid") for namespace in namespaces}
     uid = uids.get("kube-system", "")
 
-    record = read_restore_record(api)
+    try:
+        record = query_restore_record(api)
+    except KubeRefused as error:
+        if error.status not in _NOT_VISIBLE:
+            raise
+        return uid
+
     return f"{uid} (rehearsal {record.get('restore')})" if REHEARSAL_KEY in record else uid
 
 

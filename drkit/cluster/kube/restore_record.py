@@ -43,22 +43,17 @@ def query_restore_record(kube: KubeClient) -> dict[str, str]:
 
 
 def read_restore_id(kube: KubeClient) -> str:
-    """Return the result of ``query_restore_id``, or an empty string if the API refuses. See ``read_restore_record``."""
-    return read_restore_record(kube).get("restore", "")
-
-
-def read_restore_record(kube: KubeClient) -> dict[str, str]:
-    """Return the result of ``query_restore_record``, or an empty record if the API refuses.
+    """Return the result of ``query_restore_id``, or an empty string if the API refuses.
 
     Raises:
         KubeUnreachable: the API does not respond.
         KubeRefused: the refusal is marked as transient.
     """
     try:
-        return query_restore_record(kube)
+        return query_restore_id(kube)
     except KubeRefused as error:
         if error.transient:
             raise
 
         _log.info("assuming that no restore built this cluster: reading its record failed with status %s", error.status)
-        return {}
+        return ""

@@ -89,9 +89,9 @@ def test_pod_of_a_restored_cluster_waits_for_the_adoption(
     update_secrets(machine.file)
     api.requests.clear()
     api.fail("configmaps", status=status, times=2 if status else 0)
-    api.on_request = lambda _: None if len(api.requests) < 6 else _mount(setup, stored_keys(api, "setup"))
+    api.on_request = lambda _: None if len(api.requests) < 8 else _mount(setup, stored_keys(api, "setup"))
     cronjob_pod.wait_for_adoption(machine.file, log)
-    assert len(api.requests) == 6
+    assert len(api.requests) == 8
     messages = [message for _, message, _ in log.lines]
     assert messages[bool(status) :] == ["restore r1 has built this cluster: waiting for drkit adopt"]
 
