@@ -50,9 +50,10 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
     site = open_site(file)
     is_new_setup = not site.verifier.keys  # the first backup creates the signing key
 
-    for name, vault in site.vaults.items():
-        if name in remote or (is_new_setup and os.path.exists(vault.repository.url)):  # noqa: PTH110 - never raises
-            _open_vault(vault, is_new_setup=is_new_setup)
+    for name, borg_vault in site.vaults.items():
+        is_existing_directory = os.path.exists(borg_vault.repository.url)  # noqa: PTH110 - Path.exists may raise
+        if name in remote or (is_new_setup and is_existing_directory):
+            _open_vault(borg_vault, is_new_setup=is_new_setup)
 
 
 def _open_vault(vault: BorgVault, *, is_new_setup: bool) -> None:

@@ -88,7 +88,7 @@ def test_pod_of_a_restored_cluster_waits_for_the_adoption(
     update_config(machine.file, {("cluster", "restored_by"): "r1"})
     update_secrets(machine.file)
     api.requests.clear()
-    api.fail("configmaps", status=status, times=2 if status else 0)
+    api.fail("configmaps", status=status, times=4 if status else 0)  # the check of the identity meets it first
     api.on_request = lambda _: None if len(api.requests) < 8 else _mount(setup, stored_keys(api, "setup"))
     cronjob_pod.wait_for_adoption(machine.file, log)
     assert len(api.requests) == 8
