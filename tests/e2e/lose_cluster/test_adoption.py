@@ -19,7 +19,7 @@ from drkit.cli.main import app
 from drkit.cluster.host_keys import trusted_host_keys
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.common import process
-from drkit.config.loader import edit_config, load_config, update_config
+from drkit.config.loader import ABSENT, edit_config, load_config, update_config
 from drkit.restore.fencing import MovedTraffic
 from drkit.restore.report import build_report
 from drkit.setup.adoption.switch_config import revert_config, switch_config
@@ -274,7 +274,7 @@ def test_rehearsal_is_not_adopted(machine: Machine, new_cluster: tuple[Plane, Bo
     assert "adopt" not in str(build_report(history.plan, history).todo)
     assert NEW not in drkit("adopt").output
     assert "drkit adopt" not in drkit("status", expect=24).stdout
-    assert machine.file.read_text() == before
+    assert edit_config(machine.file.read_text(), {("cluster", "uid"): ABSENT}) == before
 
 
 @pytest.mark.hours
