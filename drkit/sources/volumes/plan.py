@@ -32,7 +32,7 @@ from drkit.sources.volumes.dumped_files import (
 )
 from drkit.sources.volumes.files import is_within, list_volume_files, unpack_files
 from drkit.sources.volumes.host_path_step import RestoreHostPath
-from drkit.sources.volumes.live_volumes import find_live_volumes
+from drkit.sources.volumes.live_storage import find_live_volumes
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.storage_classes import check_storage
 from drkit.sources.volumes.survey import survey_volumes

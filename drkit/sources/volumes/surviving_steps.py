@@ -1,4 +1,4 @@
-"""The steps with which an undo keeps what has survived the mistake. ``live_volumes.py`` decides what that is."""
+"""The steps with which an undo keeps what has survived the mistake. ``live_storage.py`` decides what that is."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from drkit.sources.objects.restore.selection import NO_NAMESPACE
 from drkit.sources.objects.restore.workloads import controller_identity
 from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.sources.volumes.claims import VOLUMES
-from drkit.sources.volumes.live_volumes import mounts_volume, pin_command
+from drkit.sources.volumes.live_storage import mounts_volume, pin_command
 from drkit.sources.volumes.steps import claim_path
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
