@@ -25,6 +25,7 @@ from drkit.drill.probes import database
 from drkit.drill.side_effects import revert_side_effects
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.vault.points.archive_names import slug
+from drkit.vault.site import learn_identity
 
 _log = logging.getLogger(__name__)
 
@@ -42,7 +43,9 @@ def revert_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult
         ClusterBusy: a drill is running on this machine.
     """
     file = find_config(config_file)
-    cluster = open_target_cluster(load_config(file), file, reporter)
+    config = load_config(file)
+    learn_identity(config)
+    cluster = open_target_cluster(config, file, reporter)
 
     with lock_drills(cluster.name, "drill revert"):
         cluster, result = _revert_all(cluster, reporter)

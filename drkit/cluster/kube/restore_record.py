@@ -14,6 +14,9 @@ from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.kube.restorable import RESTORE_RECORD
 from drkit.common.errors import KubeRefused
 
+REHEARSAL_KEY = "rehearsal"
+"""Is in the record of a rehearsal that was rebuilt from the datastore, and so has the UIDs of the live cluster."""
+
 _log = logging.getLogger(__name__)
 
 
