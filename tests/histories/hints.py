@@ -56,7 +56,7 @@ def warning_hints(command: Command) -> list[Words]:
 def revert_commands(undo: Command) -> list[list[str]]:
     """Return the commands that an undo has printed for its revert, with the program as the first word."""
     lines = re.findall(r"^to revert[^:]*: ((?:drkit|kubectl) .*)", undo.output, re.MULTILINE)
-    return [shlex.split(line) for line in lines]
+    return [shlex.split(command) for line in lines for command in line.split(" && ")]
 
 
 def _with_hinted_options(words: Words, hints: str) -> Iterator[Words]:

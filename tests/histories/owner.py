@@ -23,6 +23,7 @@ from tests.support.site import DRKIT
 
 CLUSTER_NAME = "k3s"
 
+_LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/drkit"
 _MAX_HINTS = 2
 _DEADLINE_SECONDS = 900
 _PATIENCE_SECONDS = 45
@@ -69,6 +70,8 @@ class Owner:
             status, output = self._execute(words, self.home, kill)
         self.log(f"$ {words}\n{output}exit {status} after {time.monotonic() - started:.1f} s")
 
+        if status < 0:
+            self._shorten_lease()
         if after and "--resume" in words:  # its changes were listed when it started
             output = after.output + output
 
@@ -121,6 +124,11 @@ class Owner:
     def observe(self) -> State:
         self.cluster.settle()
         return self.observer.observe()
+
+    def _shorten_lease(self) -> None:
+        """Stand in for the minute that the next command would wait for the Lease of a killed one."""
+        if self.cluster.api.get(_LEASE):
+            self.cluster.api.patch(_LEASE, {"spec": {"leaseDurationSeconds": 1}})
 
     def _kubectl(self, *arguments: str) -> None:
         self.log(f"$ kubectl {shlex.join(arguments)}")

@@ -99,9 +99,10 @@ class World:
         server.run(f"""
             chmod 755 /
             install -d -o 999 /database
-            {AS_SERVER} {postgres_programs()}/initdb --no-sync --auth=trust --username=postgres /database
+            PATH={postgres_programs()}:$PATH
+            {AS_SERVER} initdb --no-sync --auth=trust --username=postgres /database
             echo 'host all all all trust' >>/database/pg_hba.conf
-            {AS_SERVER} {postgres_programs()}/pg_ctl start -D /database -l /database/log -o '-F -h {server.address} -k /database'""")
+            {AS_SERVER} pg_ctl start -D /database -l /database/log -o '-F -h {server.address} -k /database'""")
 
         return f"postgresql://postgres@{server.address}"
 

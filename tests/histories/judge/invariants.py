@@ -225,7 +225,7 @@ def _compare_volume(command: Command, selector: Selector, past: State, volume: V
             file: values for file, values in past.files_of(volume).items() if not past.is_left_out(volume, file)
         }
 
-    keeps_added = "--keep-added" in command.typed
+    keeps_added = "--keep-added" in command.typed or "--keep-added" in command.words
     may_keep_added = command.words.verb == "restore" or "--no-save" in command.words or not expected
 
     for file in sorted({*expected, *before, *live}):
