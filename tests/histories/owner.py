@@ -62,6 +62,7 @@ class Owner:
             after: the command whose hint the owner follows with this one.
         """
         words = Words(arguments)
+        self.observer.skipped_volumes.update(words.values_of("--skip-volume"))
         before = self.observe()
         opened_before = self._points_by_key() if _may_change_keys(words) else {}
 

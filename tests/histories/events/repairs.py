@@ -81,7 +81,11 @@ def _repair(
     command = world.owner.run(*arguments(apps), kill=_KILL_MOMENTS.get(then))
 
     error = " ".join(re.findall(r"^error: .*", command.output, re.MULTILINE))
-    refused = [app for app in apps if app.name in applications_in(error)]
+    named = applications_in(error)
+    refused = [app for app in apps if app.name in named]
+    if refused == apps:  # an error starts with its cause, and may go on to name the others
+        refused = [app for app in apps if app.name == named[0]]
+
     if command.status in _REFUSALS and refused and refused != apps:
         _repair(world, refused, arguments, then, hint)
         return _repair(world, [app for app in apps if app not in refused], arguments, then, hint)

@@ -68,6 +68,7 @@ class State:
     volumes: tuple[Volume, ...] = ()
     set_aside: Values = frozenset()
     """The rows of the databases that PostgreSQL has under another name."""
+    skipped_volumes: frozenset[str] = frozenset()
 
     @property
     def values(self) -> Values:
@@ -103,7 +104,7 @@ class State:
         settings = self.items.get(Item(PRODUCTION, namespace), frozenset())
         top_directory, _, _ = file.partition("/")
 
-        is_skipped = f"{namespace} drkit.dev/backup=skip" in settings
+        is_skipped = volume.name in self.skipped_volumes or f"{namespace} drkit.dev/backup=skip" in settings
         return is_skipped or f"{namespace} drkit.dev/exclude={top_directory}" in settings
 
     def protected(self) -> Iterator[tuple[Item, Values]]:
@@ -126,6 +127,8 @@ class Observer:
     """The root directory of each living node."""
     outside_databases: dict[str, str] = field(default_factory=dict)
     """The address of each database outside the cluster that drkit has agreed to back up."""
+    skipped_volumes: set[str] = field(default_factory=set)
+    """Those that the owner has left out by name."""
 
     def observe(self) -> State:
         """Return the current state. The cluster must have settled."""
@@ -153,7 +156,13 @@ class Observer:
             items[Item(OUTSIDE, f"database {name}")] = frozenset(rows.split())
 
         with_values = {item: values for item, values in items.items() if values}
-        return State(time=time.monotonic(), items=with_values, volumes=volumes, set_aside=frozenset(set_aside))
+        return State(
+            time=time.monotonic(),
+            items=with_values,
+            volumes=volumes,
+            set_aside=frozenset(set_aside),
+            skipped_volumes=frozenset(self.skipped_volumes),
+        )
 
     def _read_server(self, node: str, volumes: tuple[Volume, ...], set_aside: set[str], directory: Path) -> Values:
         disk = self.disks[node]
