@@ -18,7 +18,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, list_if_served
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.views.postgres import PostgresView
-from drkit.common.errors import NoSuchPoint, SourceFailed
+from drkit.common.errors import NoSuchPoint, SourceFailed, UsageError
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.open_backups import Backups
 from drkit.restore.previous_runs import read_previous
@@ -55,7 +55,11 @@ class Recreation:
 
 
 def find_recreation(backups: Backups, request: RestoreRequest) -> Recreation | None:
-    """Return the earliest recreation that has cost what a resolved request names, or None."""
+    """Return the earliest recreation that has cost what a resolved request names, or None.
+
+    Raises:
+        UsageError: the request also names a namespace that was not lost. That would go back to the same time.
+    """
     try:
         recreations = [*_recreated_namespaces(backups, request), *_recreated_clusters(backups, request)]
     except SourceFailed as error:
@@ -69,7 +73,16 @@ def find_recreation(backups: Backups, request: RestoreRequest) -> Recreation | N
         if is_open_loss(recreation, points, backups.config.cluster.restored_by, datetime.now(UTC))
         and not _is_undone(backups, recreation)
     ]
-    return min(losses, key=lambda recreation: recreation.created, default=None)
+    earliest = min(losses, key=lambda recreation: recreation.created, default=None)
+
+    unaffected = sorted(_namespace_selectors(request).keys() - {loss.namespace for loss in losses})
+    if earliest and unaffected:
+        raise UsageError(
+            f"{earliest} was lost and created again, so it needs an earlier backup than {', '.join(unaffected)}",
+            "undo each namespace by itself, or choose one time for all with --at",
+        )
+
+    return earliest
 
 
 def is_open_loss(recreation: Recreation, points: Sequence[Point], restored_by: str, now: datetime) -> bool:

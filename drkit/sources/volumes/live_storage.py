@@ -332,7 +332,7 @@ class _LiveStorage:
             return f"the data in volume {volume.ref}" if is_unused and not has_lost_its_node else ""
 
         is_same_directory = (directory.node.name, directory.path) == (volume.backup.node, volume.backup.path)
-        if not (is_unused or (request.is_before_loss and is_same_directory)):
+        if not (is_unused or (self._was_recreated(volume.ref.namespace) and is_same_directory)):
             return ""
 
         lost_at = None if is_unused else request.at
@@ -342,6 +342,12 @@ class _LiveStorage:
         in_backup = f"; the backup has {volume.backup.files}" if volume.backup.path else ""
         place = f"volume {volume.ref}" if volume.stored_on else f"{volume.path} on {directory.node.name}"
         return f"the data in {place} (files: {count_files(directory).files}{in_backup})"
+
+    def _was_recreated(self, name: str) -> bool:
+        """Return whether the undo goes back to before the loss of this very namespace."""
+        namespace = self._storage.namespaces.get(name)
+        lost_at = self._request.at if self._request.is_before_loss else None
+        return bool(namespace and lost_at and fields.creation_time(namespace) > lost_at)
 
     def dumps_in(self, volume: _Volume) -> Iterator[str]:
         """Yield the planned dumps whose server keeps its data in a volume."""

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.common.errors import UsageError
 from drkit.common.progress import PlainReporter
 from drkit.restore import undo_run
 from drkit.restore.prepare import prepare
@@ -155,6 +156,9 @@ def test_namespace_that_was_recreated_empty_goes_back_before_its_loss(wiki: Live
     rotate_password(wiki, "generated")
     if is_backed_up:
         wiki.back_up(*ALL_KINDS)
+
+    with pytest.raises(UsageError, match="needs an earlier backup than default"):
+        undo(wiki, "wiki", "default")
 
     result = undo(wiki, "wiki")
     assert result.report

@@ -299,10 +299,7 @@ def select_changes(sides: Sides, *, prefer: str) -> Changes:
         return Changes([name for name in writes if sides.main_file(name) not in kept], removals=[])
 
     if prefer != "backup":
-        hint = (
-            "to keep them, restore again with --volumes existing\n"
-            "to replace them, use drkit undo; in a rebuild, restore again with --volumes backup"
-        )
+        hint = "keep them with --volumes existing, or replace them with --volumes backup"
         _refuse_any(conflicts, "files exist and differ from the backup", hint)
 
     replaced = {sides.main_file(name) for name in (*writes, *conflicts)}
