@@ -60,7 +60,7 @@ def test_service_is_started_once_beside_that_of_another_cluster(units: Path) -> 
 
 @pytest.mark.parametrize(("cluster", "name"), [("shop", "drkit.service"), ("shop-2", "drkit-shop.service")])
 def test_own_unit_is_recognized_whatever_its_description(units: Path, cluster: str, name: str) -> None:
-    installed = render_unit(cluster, Installation("root", ["drkit"], units, state_dir()), on_servers=False)
+    installed = render_unit(cluster, Installation("root", ["drkit"], state_dir(), units), on_servers=False)
     (units / "drkit.service").write_text(installed.replace("Description=", "Description=in other words, "))
 
     assert install(units).message == f"the scheduler is running as {name}"
