@@ -95,7 +95,7 @@ class Owner:
     def follow_hints(self, command: Command, choice: int) -> Command:
         """Follow the hints of a command for as long as it fails, and return the last command."""
         for _attempt in range(_MAX_HINTS):
-            hinted = [*hinted_kubectl(command), *hinted_commands(command)]
+            hinted: list[list[str] | Words] = [*hinted_kubectl(command), *hinted_commands(command)]
             if command.status == 0 or not hinted:
                 break
 
