@@ -175,8 +175,8 @@ def test_shared_directory_stops_its_other_writers_and_leaves_inner_volumes_alone
     inner = wiki.directory / "pages/shop"
     inner.mkdir()
     (inner / "order").write_text("old")
-    wiki.plane.make([static_volume("shop/orders", inner)])
     wiki.back_up(*ALL_KINDS)
+    wiki.plane.make([static_volume("shop/orders", inner)])
 
     request = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     metadata = {"namespace": "default", "name": "uploads"}
