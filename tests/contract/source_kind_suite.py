@@ -218,7 +218,7 @@ class SourceKindSuite:
 
         request = RestoreRequest(target="new" if KINDS[kind].needs_cluster else "spare")
         with pytest.raises(RestoreFailed, match="no progress") as stopped:
-            restore(world.site, request.replace(only=(name, NEIGHBOR)), print, PlainReporter())
+            restore(world.site, request.replace(only=(name, NEIGHBOR), no_save=True), print, PlainReporter())
         assert world.neighbor.read_text() == "content\n"
         assert "--resume --allow-data-loss" in stopped.value.hint
 
