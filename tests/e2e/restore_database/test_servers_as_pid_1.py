@@ -51,7 +51,7 @@ _COMMANDS = {
     "restore": ["sh", "-ec", f"{_HANG}; gunzip | pg_restore --clean --if-exists -d postgres"],
 }
 _SLEEPERS = "from pg_stat_activity where wait_event = 'PgSleep'"
-_RESTORE = ("restore", "--to", "live", "--confirm", "lab")
+_RESTORE = ("restore", "--to", "live", "--no-save", "--confirm", "lab")
 
 
 @dataclass(frozen=True)
