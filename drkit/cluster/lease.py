@@ -9,6 +9,9 @@ The rules are those of client-go's leaderelection:
   clock, because clocks of different machines cannot be compared.
 - Every update carries a resourceVersion, so only one of two concurrent updates succeeds.
 
+Each holder is named after a workspace in its state directory. A process with the same state directory therefore knows
+when the holder was killed, and does not wait: that holder may have left an application stopped.
+
 The lease does not fence a holder that cannot reach the API. That holder learns of the takeover when it reconnects
 (``HeldLease.lost``). Nothing interrupts its work, so the caller must check that attribute.
 """
@@ -16,7 +19,6 @@ The lease does not fence a holder that cannot reach the API. That holder learns 
 from __future__ import annotations
 
 import logging
-import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -24,12 +26,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from http import HTTPStatus
-from secrets import token_hex
 from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
-from drkit.common import process
+from drkit.common import process, state
 from drkit.common.clock import Clock, SystemClock
 from drkit.common.errors import ClusterBusy, DrkitError, KubeRefused
 
@@ -98,18 +99,28 @@ def acquire_lease(
         KubeRefused: access is denied, or the API does not serve Leases.
     """
     clock = clock or SystemClock()
-    identity = f"{socket.gethostname()}-{os.getpid()}-{token_hex(4)}"
+    workspaces = state.state_dir() / "lease-holders"
+    earlier_workspaces = list(workspaces.glob("*"))
 
-    acquisition = _Acquisition(
-        api=api, identity=identity, operation=operation, on_wait=on_wait, clock=clock, pause=pause, timing=timing
-    )
-    version = acquisition.acquire()
+    with state.workspace(workspaces) as workspace:  # this removes those of dead processes
+        identity = f"{socket.gethostname()}-{workspace.name}"
+        acquisition = _Acquisition(
+            api=api,
+            identity=identity,
+            dead_holders=tuple(path.name for path in earlier_workspaces if not path.exists()),
+            operation=operation,
+            on_wait=on_wait,
+            clock=clock,
+            pause=pause,
+            timing=timing,
+        )
+        version = acquisition.acquire()
 
-    lease = HeldLease(api, identity, version, clock, timing)
-    try:
-        yield lease
-    finally:
-        lease.release()
+        lease = HeldLease(api, identity, version, clock, timing)
+        try:
+            yield lease
+        finally:
+            lease.release()
 
 
 def read_holder(api: KubeApi) -> LeaseHolder | None:
@@ -219,6 +230,8 @@ class HeldLease:
 class _Acquisition:
     api: KubeApi
     identity: str
+    dead_holders: tuple[str, ...]
+    """The last parts of their identities."""
     operation: str
     on_wait: Callable[[str], None]
     clock: Clock
@@ -234,7 +247,7 @@ class _Acquisition:
             lease = get_if_exists(self.api, _PATH)
             current = _parse_holder(lease)
 
-            if current is None:
+            if current is None or current.holder.endswith(self.dead_holders):
                 is_available = True
             elif current.holder == self.identity:
                 return _resource_version(lease)  # an earlier attempt succeeded, but its response was lost
@@ -253,7 +266,7 @@ class _Acquisition:
                 continue
 
             if current is not None:
-                _log.info("taking over the lease from %s: it was not renewed in time", current.holder)
+                _log.info("taking over the lease from %s: it has ended, or did not renew it in time", current.holder)
             if version := self._try_acquire(lease):
                 return version
 

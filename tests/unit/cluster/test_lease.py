@@ -15,7 +15,7 @@ from drkit.cluster.kube import access_review
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
-from drkit.common import process
+from drkit.common import process, state
 from drkit.common.errors import ClusterBusy, KubeRefused, KubeUnreachable
 from tests.support.kube.api_server import MemoryApi, memory_api
 from tests.support.kube.leases import LEASES, QUICK, WAIT_SECONDS, lease_spec, put_foreign_lease, wait_until
@@ -94,6 +94,19 @@ def test_exactly_one_concurrent_attempt_wins(api_server: MemoryApi, *, lease_exi
         stop.set()
         assert sorted(future.result() for future in futures) == ["held", *["refused"] * 5]
     assert max_holders == [1]
+
+
+def test_lease_of_a_killed_process_on_this_machine_is_taken_over_at_once(api_server: MemoryApi) -> None:
+    api = connect(api_server.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "undo", timing=QUICK) as first:
+        (workspace,) = (state.state_dir() / "lease-holders").iterdir()
+
+    # A kill leaves the holder in the Lease, and its workspace without a lock.
+    workspace.mkdir()
+    put_foreign_lease(api_server, holderIdentity=first.identity)
+
+    with acquire_lease(api, "undo", timing=QUICK, on_wait=pytest.fail) as second:
+        assert lease_spec(api_server)["holderIdentity"] == second.identity
 
 
 @pytest.mark.parametrize("renewed", ["2020-01-01T00:00:00.000000Z", "2099-01-01T00:00:00.000000Z", None])
