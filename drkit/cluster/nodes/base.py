@@ -97,7 +97,10 @@ trap : TERM
             # The process group does not exist until setsid has run.
             until kill -TERM -"$child"; do kill -0 "$child" || break; sleep 1; done
             waited=0
-            while kill -0 -"$child" && [ "$waited" -lt {GRACE_SECONDS} ]; do sleep 1; waited=$((waited + 1)); done
+            while kill -0 -"$child" && [ "$waited" -lt {GRACE_SECONDS * 10} ]; do
+                sleep 0.1 || sleep 1  # POSIX does not require fractions
+                waited=$((waited + 1))
+            done
             kill -KILL -"$child"
             exit 143
         }}
