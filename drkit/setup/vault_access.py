@@ -99,7 +99,7 @@ def _confirm_host_key(vault: VaultConfig, ask: Callable[[str], bool]) -> str:
     fingerprint = preferred.fingerprint
     offer = f"{urlsplit(vault.url).hostname} has the host key {fingerprint}"
     if not ask(f"{offer}. Is that the one that its provider shows?"):
-        hint = f"if its provider shows the same: drkit init --trust-host-key {fingerprint} --upload-keys"
+        hint = f"if its provider shows the same, repeat the command with --trust-host-key {fingerprint}"
         raise HostKeyError(f"{offer}, which is unknown", hint)
 
     return fingerprint

@@ -45,7 +45,11 @@ def check_applications(facts: StatusFacts) -> Iterator[Finding]:
     for volume in facts.status.volumes:
         claim = Ref(volume.namespace, volume.claim)
         message = f"the volume {volume} is not backed up: {volume.reason}"
-        yield risk(f"volume/{claim}", message, f"drkit init --skip-volume {claim}  # if it needs no backup")
+        hint = f"drkit init --skip-volume {claim}  # if it needs no backup"
+        if volume.has_lost_its_claim:
+            hint = f"drkit undo volumes/{claim}  # or, if it needs no backup: drkit init --skip-volume {claim}"
+
+        yield risk(f"volume/{claim}", message, hint)
 
     for application in facts.status.applications:
         for item in application.data:

@@ -297,7 +297,8 @@ def find_released_volumes(volumes: Iterable[Object], claims: Collection[Ref]) ->
         former_claim = _former_claim(volume)
         if former_claim is not None and former_claim not in claims:
             described = _describe_uncovered(former_claim, volume, volume["spec"], used_by=())
-            yield replace(described, reason=f"its claim was deleted, and only {fields.name(volume)} is left")
+            reason = f"its claim was deleted, and only {fields.name(volume)} is left"
+            yield replace(described, reason=reason, has_lost_its_claim=True)
 
 
 def _users_by_claim(pods: Iterable[Object]) -> dict[Ref, set[str]]:

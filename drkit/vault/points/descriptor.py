@@ -21,7 +21,7 @@ import json
 import re
 import zlib
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
@@ -193,6 +193,8 @@ class UncoveredVolume:
     """The workloads that mount the volume, such as ``StatefulSet/name``."""
     reason: str = ""
     """Why it cannot be backed up."""
+    _: KW_ONLY
+    has_lost_its_claim: bool = False
 
     def __str__(self) -> str:
         facts = [fact for fact in (self.size, self.storage_class, *self.used_by) if fact]

@@ -30,6 +30,7 @@ from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, parse_sele
 from drkit.sources.objects.restore.workloads import controller_identity, list_containers, object_identity
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedChange
+from drkit.vault.points.archive_names import point_time
 
 _REVISIONS: Final = api_resource("apps/v1", "controllerrevisions", "ControllerRevision")
 
@@ -38,9 +39,13 @@ def list_changed_images(
     context: RestoreContext, cluster: ClusterPods, data: Sequence[AwaitedData]
 ) -> Iterator[PlannedChange]:
     """Yield a warning for each user of the data that had other images at the data's time, and that the undo leaves."""
-    for workload, time in _data_time_by_user(context, cluster, data).items():
+    for workload, sources in _sources_by_user(cluster, data).items():
+        # The exact time of a point selects all of it. A volume is read before that time, and the objects after it.
+        point_times = [point_time(context.plan.point_of(source)) for source in sources]
+        time = context.request.at or max(filter(None, point_times), default=None)
+
         live = _find_workload(cluster, workload)
-        if live is None or _is_restored(context, live):
+        if time is None or live is None or _is_restored(context, live):
             continue
 
         images_now = _images(live)
@@ -50,7 +55,7 @@ def list_changed_images(
 
         selector = f"{MANIFESTS_SOURCE}/{workload}"
         # Single files cannot be named together with an object.
-        names = [selector] if context.request.paths else [*context.request.only, selector]
+        names = [selector] if context.request.paths else [*sources, selector]
         options = ["--keep-added"] if context.request.keep_added else []
         command = shlex.join(["drkit", "undo", *names, "--at", format_timestamp(time), *options])
         yield PlannedChange(
@@ -60,19 +65,12 @@ def list_changed_images(
         )
 
 
-def _data_time_by_user(
-    context: RestoreContext, cluster: ClusterPods, data: Sequence[AwaitedData]
-) -> dict[Ref, datetime]:
+def _sources_by_user(cluster: ClusterPods, data: Sequence[AwaitedData]) -> dict[Ref, list[str]]:
     pods = cluster.expected()
     users = find_data_users(cluster, pods, data)
 
-    times = {}
-    for pod in pods:
-        backup_times = [context.sources[item.source].ended for item in users.get(object_identity(pod), ())]
-        if known_times := [context.request.at or time for time in backup_times if time]:
-            times[workload_of(pod)] = max(known_times)
-
-    return times
+    sources = {workload_of(pod): [item.source for item in users.get(object_identity(pod), ())] for pod in pods}
+    return {workload: sorted(set(names)) for workload, names in sources.items() if names}
 
 
 def _find_workload(cluster: ClusterPods, workload: Ref) -> Object | None:
