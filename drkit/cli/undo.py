@@ -178,10 +178,12 @@ def _show_result(result: UndoResult, *, as_json: bool) -> None:
         _show_preview(result, as_json=as_json)
     else:
         print_lines(format_report(result.report, brief=not is_verbose()))
-        for command in result.remove:
-            print(mask(f"to revert, delete what was created: {printable(command)}"))
         if result.revert:  # on one line, to be copied
             print(add_config_option(mask(f"to revert: {printable(result.revert)}")))
+
+        # These come last: a claim that is deleted while its pod runs would block the undo above.
+        for command in result.remove:
+            print(mask(f"to revert, delete what was created: {printable(command)}"))
 
     if result.report and result.report.partial:
         raise typer.Exit(SourceFailed.exit_code)  # partial failure

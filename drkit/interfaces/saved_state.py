@@ -68,12 +68,13 @@ class SavedState:
         if not self.is_required:
             return
         if self.store is None:
-            raise self._refusal(selectors)
+            raise self.refusal(selectors)
 
         with watchdog.own_deadline(), self._lock:
             self.store(selectors, opened)
 
-    def _refusal(self, selectors: Sequence[str]) -> TargetNotEmpty:
+    def refusal(self, selectors: Sequence[str]) -> TargetNotEmpty:
+        """Return the error of a restore that would have to overwrite these sources or objects, and cannot save them."""
         context = self._context
         message = f"{', '.join(selectors)}: the cluster has other data than the backup, and a restore only adds data"
 

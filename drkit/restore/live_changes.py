@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import groupby
 
@@ -35,7 +35,7 @@ from drkit.interfaces.saved_state import OpeningStep, SavedState
 from drkit.interfaces.source import Source, UnavailableSource
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.restore.open_backups import Backups
-from drkit.restore.planner import planned_sources
+from drkit.restore.planner import with_readable_sources
 from drkit.restore.resolve_request import source_selectors
 from drkit.sources.kinds import KINDS, discover_named, find_kind
 from drkit.steps.base import RestoreContext, RestorePlan
@@ -51,12 +51,10 @@ def find_live_data(backups: Backups, plan: RestorePlan) -> dict[str, FoundData]:
     """Return what the live cluster has in the place of a plan's sources. Nothing is changed."""
     # The plan does not read a volume that has only a dumped database, but the data may have survived in it.
     requested = backups.select(plan.request, source_selectors(plan.request)).chosen
-    readable = planned_sources(choice for choice in requested if choice.source.vault in backups.vaults)
-    by_name = {planned.source: planned for planned in (*readable, *plan.sources)}
 
     found: dict[str, FoundData] = {}
     with ExitStack() as stack:
-        context = backups.context(plan.replace(sources=tuple(by_name.values())), stack, restore_id="plan")
+        context = backups.context(with_readable_sources(plan, backups, requested), stack, restore_id="plan")
         for kind in KINDS.values():
             try:
                 find = partial(kind.restorer.find_live, context)
@@ -92,11 +90,30 @@ def removal_commands(changes: Sequence[PlannedChange]) -> Iterator[str]:
         if Ref("", f"namespaces/{namespace}") in created:  # deleting the namespace deletes its objects
             continue
 
-        command = ["kubectl", "delete"]
+        command = ["kubectl", "delete", "--ignore-not-found"]  # the revert of a namespace has deleted some
         if namespace:
             command += ["-n", namespace]
         command += [item.name for item in created if item.namespace == namespace]
         yield shlex.join(command)
+
+
+@contextmanager
+def only_adding(context: RestoreContext) -> Iterator[None]:
+    """Guard a restore that cannot save: refuse it before its first step, if a step would overwrite data.
+
+    Each step refuses that too. But by then, other data would be restored, and new pods would wait at the gate.
+    """
+    steps = context.plan.steps if context.shared(SavedState).is_required else ()
+
+    for step in steps:
+        if step.is_only_for(context.request.give_up, context.plan):
+            continue
+
+        # Its server may not run yet. The step itself waits and retries, and its failure holds back no other source.
+        with suppress(SourceFailed):
+            step.require_only_additions(unrecorded_call(step, context))
+
+    yield
 
 
 class LiveData:

@@ -25,7 +25,7 @@ from drkit.restore.assess_plan import assess_plan, assess_volumes
 from drkit.restore.live_changes import list_changes
 from drkit.restore.mode import rebuilding_kinds
 from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.planner import planned_sources
+from drkit.restore.planner import with_readable_sources
 from drkit.restore.prepare import Preparation, build_first_plan, plan_restore
 from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.request_checks import check_given_up, check_options
@@ -173,9 +173,7 @@ def _with_namespaces_of_objects(selectors: tuple[str, ...], refill: Refill) -> t
 def _survey(backups: Backups, request: RestoreRequest, refill: Refill, chosen: list[SelectedSource]) -> Refill:
     """Show each kind a plan that loads all data. It may also read the sources that this plan does not use."""
     plan = plan_restore(backups, request.replace(refill=refill))
-    readable = [choice for choice in chosen if choice.source.vault in backups.vaults]
-    by_name = {planned.source: planned for planned in (*planned_sources(readable), *plan.sources)}
-    plan = plan.replace(sources=tuple(by_name.values()))
+    plan = with_readable_sources(plan, backups, chosen)
 
     with ExitStack() as stack:
         context = backups.context(plan, stack, restore_id="plan")

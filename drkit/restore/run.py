@@ -18,7 +18,7 @@ from drkit.config.model import Config
 from drkit.restore.assess_plan import assess_plan, assess_volumes, probe_target, require_ready
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
-from drkit.restore.live_changes import LiveData, list_changes
+from drkit.restore.live_changes import LiveData, list_changes, only_adding
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.prepare import Preparation, plan_restore, prepare
 from drkit.restore.previous_runs import find_resumable, read_previous
@@ -59,7 +59,7 @@ def run_prepared(preparation: Preparation, confirm: Confirm) -> RestoreReport:
             plan = plan_restore(backups, plan.request)
             _approve(backups, plan, confirm)
 
-        return attempt.execute(plan)
+        return attempt.execute(plan, only_adding)
 
 
 def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:

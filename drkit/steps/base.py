@@ -160,6 +160,9 @@ class Step(Value):
         """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
         return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
 
+    def require_only_additions(self, call: StepCall) -> None:
+        """Raise ``TargetNotEmpty`` if the step would overwrite data in the running cluster. Nothing is changed."""
+
     def preview_warnings(self, context: RestoreContext) -> Iterable[str]:  # noqa: ARG002 - for subclasses
         """Return the warnings of ``run`` that follow from the backup alone, for ``--plan``."""
         return ()

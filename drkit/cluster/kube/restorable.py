@@ -501,6 +501,19 @@ def is_claim(obj: Object) -> bool:
     return obj.get("apiVersion") == "v1" and obj.get("kind") == "PersistentVolumeClaim"
 
 
+def is_being_deleted(obj: Object | None) -> bool:
+    """Return whether an object was deleted, or is a claim that a scale-down of its StatefulSet is about to delete.
+
+    With ``whenScaled: Delete``, the controller makes each surplus pod the owner of its claims ``TEMPLATE-POD``.
+    """
+    owners = fields.items(obj, "metadata", "ownerReferences")
+    endings = tuple(f"-{owner['name']}" for owner in owners if owner["kind"] == "Pod")
+
+    is_bound_claim = bool(fields.text(obj, "spec", "volumeName"))
+    goes_with_its_pod = is_bound_claim and fields.text(obj, "metadata", "name").endswith(endings)
+    return goes_with_its_pod or bool(fields.at(obj, "metadata", "deletionTimestamp"))
+
+
 def unbind_claim(obj: Object) -> Object:
     """Return a claim that gets a new volume. Other objects are returned as they are."""
     if not is_claim(obj):

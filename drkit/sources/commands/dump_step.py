@@ -106,6 +106,13 @@ class LoadDump(Step):
         else:
             yield PlannedChange(f"load {self.source} into {self.workload}")
 
+    def require_only_additions(self, call: StepCall) -> None:
+        if not call.context.shared(LiveObjects).has_namespace(self.workload.namespace):
+            return  # a server that still runs there is about to end
+
+        pod = find_target_pod(call, source_config(call.context, self.source, self.workload))
+        self._save_live_data(call, pod, is_new=is_server_held(pod.api, self.workload, self.source))
+
     def run(self, call: StepCall) -> LoadedDump | GivenUp:
         retry = call.context.retry_command(self.source)
         try:

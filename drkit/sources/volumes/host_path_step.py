@@ -11,7 +11,7 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.volumes.agent.protocol import STAGING
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.disk import require_disk
+from drkit.sources.volumes.disk import has_file_before, require_disk
 from drkit.sources.volumes.steps import MergeFiles, has_files
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
@@ -42,6 +42,10 @@ class RestoreHostPath(MergeFiles):
         node = self._chosen_node(context)
         yield self.describe_overwrite(context, f"{self.path} on {node or 'a remaining node'}")
 
+    def may_have_files(self, call: StepCall) -> bool:
+        with self._locate(call) as directory:
+            return has_file_before(directory, None)
+
     def _chosen_node(self, context: RestoreContext) -> str:
         """Return the node that a refill or an undo has chosen, or an empty string."""
         request = context.request
@@ -49,6 +53,13 @@ class RestoreHostPath(MergeFiles):
 
     @contextmanager
     def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
+        with self._locate(call) as directory:
+            directory.node.pipe(["mkdir", "-p", "--", self.path], (), size=0)
+            require_disk(directory)
+            yield directory
+
+    @contextmanager
+    def _locate(self, call: StepCall) -> Iterator[VolumeDirectory]:
         api = admin_api(call)
         node_name = self._chosen_node(call.context) or self.preferred_node(call, inventory.list_nodes(api))
         is_unpinned = VolumeDetails.of(call.source).is_unpinned
@@ -58,10 +69,7 @@ class RestoreHostPath(MergeFiles):
             if node is None:
                 raise RestoreFailed(f"no SSH access configured for node {node_name}")
 
-            node.pipe(["mkdir", "-p", "--", self.path], (), size=0)
-            directory = VolumeDirectory(node=node, path=self.path, is_unpinned=is_unpinned)
-            require_disk(directory)
-            yield directory
+            yield VolumeDirectory(node=node, path=self.path, is_unpinned=is_unpinned)
 
     def preferred_side(self, call: StepCall, directory: VolumeDirectory) -> str:
         """Prefer the backup in an empty directory, which then also gets its old owner and mode."""

@@ -20,6 +20,7 @@ from pathlib import PurePosixPath
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.restorable import is_being_deleted
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
@@ -175,26 +176,33 @@ class _LiveStorage:
 
     def _find_claim(self, ref: Ref, backup: VolumeDetails) -> _Volume | None:
         claim = self._storage.claims.get(ref, {})
-        is_deleted = not claim or _is_deleted(claim) or self._live.is_terminating(ref.namespace)
+        is_deleted = not claim or is_being_deleted(claim) or self._live.is_terminating(ref.namespace)
         if is_deleted and backup.path and ref not in self._new_claims:
             raise AlsoDeleted(f"the claim {ref}", f"manifests/{ref.namespace}/PersistentVolumeClaim/{ref.name}")
 
         current = self._storage.volume_of(claim)
-        if current and is_bound(claim, current) and ref not in self._new_claims:
+        has_volume = bool(current) and is_bound(claim, current)
+        if has_volume and ref not in self._new_claims:
             return _Volume(ref=ref, backup=backup, stored_on=current)
 
-        old = self._find_old_volume(ref, backup)
+        old = current if has_volume else self._find_old_volume(ref, backup)
         if old and self._can_reuse(old, ref):
             return _Volume(ref=ref, backup=backup, stored_on=old, is_released=True)
         return None
 
     def _find_old_volume(self, ref: Ref, backup: VolumeDetails) -> Object:
-        """Return the PersistentVolume that a claim had during the backup, if it exists or the undo creates it."""
-        name = fields.text(self._new_claims.get(ref), "spec", "volumeName")
-        for volume in self._storage.volumes.values():
-            has_same_directory = bool(backup.path) and local_path(volume) == backup.path and _claim_of(volume) == ref
-            if (fields.name(volume) == name or has_same_directory) and not _is_deleted(volume):
-                return volume
+        """Return the last PersistentVolume of a claim since the backup, if it exists or the undo creates it."""
+        in_backup = self._new_claims.get(ref)
+        name = fields.text(in_backup, "spec", "volumeName")
+
+        def was_used_since_backup(volume: Object) -> bool:
+            has_same_directory = bool(backup.path) and local_path(volume) == backup.path
+            is_later = in_backup is not None and fields.creation_time(volume) > fields.creation_time(in_backup)
+            return fields.name(volume) == name or (_claim_of(volume) == ref and (has_same_directory or is_later))
+
+        existing = [volume for volume in self._storage.volumes.values() if not is_being_deleted(volume)]
+        if used := list(filter(was_used_since_backup, existing)):
+            return max(used, key=_release_time)
 
         lost = self._backed_up_volumes.get(name, {}) if name else {}
         if not lost or restorable.provisioner(lost):
@@ -269,7 +277,9 @@ class _LiveStorage:
         if self._live.is_terminating(volume.ref.namespace):
             return []
         return [
-            mount for mount in self._storage.mounts if volume.is_mounted_by(mount.pod) and not _is_deleted(mount.pod)
+            mount
+            for mount in self._storage.mounts
+            if volume.is_mounted_by(mount.pod) and not is_being_deleted(mount.pod)
         ]
 
     def _pinned_nodes(self, persistent_volume: Object) -> set[str]:
@@ -434,5 +444,6 @@ def _is_retained(volume: Object) -> bool:
     return fields.text(volume, "spec", "persistentVolumeReclaimPolicy") == "Retain"
 
 
-def _is_deleted(obj: Object) -> bool:
-    return bool(fields.at(obj, "metadata", "deletionTimestamp"))
+def _release_time(volume: Object) -> str:
+    """Return when a released volume has lost its claim, in RFC 3339. Kubernetes records that since 1.29."""
+    return fields.text(volume, "status", "lastPhaseTransitionTime") or volume["metadata"]["creationTimestamp"]

@@ -15,10 +15,10 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any, TypeVar
 
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.nodes import inventory
-from drkit.common.errors import PrerequisiteRefused, RestoreFailed
+from drkit.common.errors import PrerequisiteRefused, RestoreFailed, TargetNotEmpty
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
@@ -65,6 +65,12 @@ class _Comparison(Value):
     """The agent's answer to whether a volume has the files of the backup."""
 
     is_equal: bool
+
+
+class _Conflicts(Value):
+    """The agent's answer to which files a restore would replace."""
+
+    names: str
 
 
 class _ClaimStep(Step):
@@ -226,17 +232,37 @@ class MergeFiles(_ClaimStep, OpeningStep):
         return f"restore {self.files} into the volume; read them back"
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        claim = context.shared(LiveObjects).get(self.claim.namespace, claim_path(self.claim))
-
-        is_deleted = bool(fields.at(claim, "metadata", "deletionTimestamp"))
-        if is_deleted or not fields.text(claim, "spec", "volumeName"):
-            yield PlannedChange(f"restore {self.files} into volume {self.claim}")
-        else:
+        if self._is_bound(context):
             yield self.describe_overwrite(context, f"volume {self.claim}")
+        else:
+            yield PlannedChange(f"restore {self.files} into volume {self.claim}")
+
+    def _is_bound(self, context: RestoreContext) -> bool:
+        claim = context.shared(LiveObjects).get(self.claim.namespace, claim_path(self.claim))
+        return bool(fields.text(claim, "spec", "volumeName")) and not restorable.is_being_deleted(claim)
 
     def describe_overwrite(self, context: RestoreContext, place: str) -> PlannedChange:
         effect = "added files are deleted" if context.request.deletes_added else "added files stay"
         return PlannedChange(f"overwrite {self.files} in {place}; {effect}", overwrites=self.source)
+
+    def may_have_files(self, call: StepCall) -> bool:
+        """Return whether it is worth calling ``open_claim``, which creates a place that is missing."""
+        return self._is_bound(call.context)
+
+    def require_only_additions(self, call: StepCall) -> None:
+        if call.context.request.volumes == KEEP_EXISTING or not self.may_have_files(call):
+            return
+
+        with self.open_claim(call) as directory:
+            paths = spellings(self.paths or ["."])
+            conflicts = self.run_agent(call, directory, "merge:find_conflicts", _Conflicts, paths=paths)
+
+        if conflicts.names:
+            refusal = call.context.shared(SavedState).refusal([self.source])
+            raise TargetNotEmpty(
+                f"{refusal.message}; these files differ: {printable_name(conflicts.names)}",
+                f"to keep them, and add only the missing files: --volumes existing\n{refusal.hint}",
+            )
 
     def preferred_side(self, call: StepCall, directory: VolumeDirectory) -> str:  # noqa: ARG002 - a subclass needs it
         """Return which version of a file wins if they differ. With an empty string, the agent refuses such a file."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, get_if_exists, patch_if_exists
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
@@ -115,7 +115,7 @@ class ReuseVolume(Step):
     def _release(self, api: KubeApi) -> None:
         """Delete the pods that hold a deleted claim. Their replacements cannot start until the claim is back."""
         claim = get_if_exists(api, claim_path(self.claim))
-        if not fields.at(claim, "metadata", "deletionTimestamp"):
+        if not restorable.is_being_deleted(claim):
             return
 
         pods = ClaimAccess(api, self.claim, connect=lambda _: None).workload_pods()

@@ -211,7 +211,7 @@ def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
     deleted.unlink()
     added.touch()
 
-    assert "invoices/2026/1.pdf; nothing was changed" in live.restore(expect=14)
+    assert "these files differ: invoices/2026/1.pdf" in live.restore(expect=14)
     assert "a restore only adds data" in live.restore("--volumes", "backup", expect=14)
     assert "--confirm" in live.restore("--volumes", "backup", "--no-save", expect=2)
     assert not deleted.exists()

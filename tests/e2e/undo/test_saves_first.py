@@ -8,12 +8,14 @@ from __future__ import annotations
 import shlex
 import shutil
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.common.clock import parse_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import PlainReporter
 from drkit.restore import undo_run
@@ -24,6 +26,7 @@ from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.request import RestoreRequest
 from tests.support.kube.gate_objects import workload
 from tests.support.lab.live_wiki import DEPLOYMENTS, VOLUMES, WIKI, LiveWiki, live_wiki
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -99,7 +102,12 @@ def test_volume_of_a_deleted_claim_does_not_go_with_the_stopped_pod(wiki: LiveWi
     wiki.page.write_text("newer")
     wiki.api.delete(PAGES)
 
-    result = undo(wiki, "wiki/pages")
+    for other in ("wiki/configmap/settings", "command/wiki/notes"):  # either may restart the pod
+        with pytest.raises(PreflightFailed, match="would be gone if its pod were stopped") as raised:
+            undo(wiki, other)
+
+    _, _, claim = raised.value.hint.splitlines()[0].rpartition("drkit undo ")
+    result = undo(wiki, claim)
     wiki.wait_for_pods()
     assert (wiki.page.read_text(), wiki.starts[-1][0]) == ("newer", "newer")
     assert "deletionTimestamp" not in wiki.api.get(PAGES)["metadata"]
@@ -202,16 +210,15 @@ def test_shared_directory_stops_its_other_writers_and_leaves_inner_volumes_alone
     wiki.back_up(*ALL_KINDS)
 
 
-@pytest.mark.parametrize(
-    ("name", "options"),
-    [("manifests/wiki", {}), ("volumes/wiki/pages", {"volumes": "backup"}), ("command/wiki/notes", {})],
-)
-def test_restore_to_here_overwrites_nothing(wiki: LiveWiki, name: str, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("name", ["manifests/wiki", "volumes/wiki/pages", "command/wiki/notes"])
+def test_restore_to_here_overwrites_nothing(wiki: LiveWiki, name: str) -> None:
     wiki.write("newer")
     wiki.api.patch(SETTINGS, {"data": {"theme": "newer"}})
 
+    # With an object in the plan, the first step would close the gate.
+    request = RestoreRequest(target="here", only=(name, "manifests/wiki/Deployment/web"))
     with pytest.raises(TargetNotEmpty) as raised:
-        restore(wiki.site, RestoreRequest(target="here", only=(name,), **options), pytest.fail, PlainReporter())
+        restore(wiki.site, request, pytest.fail, PlainReporter())
 
     assert (wiki.read(), wiki.api.get(SETTINGS)["data"]["theme"]) == (["newer"] * 3, "newer")
     assert (read_gate(wiki.api), bool(get_if_exists(wiki.api, f"{DEPLOYMENTS}/web"))) == (None, True)
@@ -220,6 +227,44 @@ def test_restore_to_here_overwrites_nothing(wiki: LiveWiki, name: str, options: 
 
     wiki.api.patch(SETTINGS, {"data": {"theme": "light"}})
     wiki.write("good")
+
+
+def test_revert_that_would_make_kubernetes_delete_a_volume_is_refused(wiki: LiveWiki) -> None:
+    queue = workload("default/queue") | {"kind": "StatefulSet"}
+    queue["spec"] |= {"replicas": 0, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}
+    volume = static_volume("default/old", wiki.directory / "old")
+    volume["spec"]["persistentVolumeReclaimPolicy"] = "Delete"
+    wiki.plane.make([queue, volume])
+    wiki.back_up("manifests")
+
+    wiki.plane.kubectl("scale", "statefulset/queue", "--replicas=1")
+    with pytest.raises(PreflightFailed, match="deletes the claims of its further pods"):
+        undo(wiki, "manifests/default/StatefulSet/queue")
+
+    released = {"persistentVolumeReclaimPolicy": "Retain", "claimRef": {"uid": "of-a-deleted-claim"}}
+    wiki.api.patch(f"{VOLUMES}/old", {"spec": released})
+    wiki.plane.kubectl("wait", "--for=jsonpath={.status.phase}=Released", "pv/old", "--timeout=60s")
+    with pytest.raises(PreflightFailed, match="deletes its data because it has no claim"):
+        undo(wiki, "manifests/-/PersistentVolume/old")
+
+    wiki.plane.kubectl("delete", "statefulset/queue", "pv/old")
+    wiki.back_up("manifests")
+
+
+def test_hint_for_a_changed_image_takes_the_same_backup(wiki: LiveWiki) -> None:
+    point = wiki.back_up(*ALL_KINDS)
+    until(lambda: f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}" > point)  # Kubernetes records whole seconds
+    wiki.plane.kubectl("-n", "wiki", "set", "image", "deployment/web", "web=web:2")
+    wiki.plane.kubectl("-n", "wiki", "rollout", "status", "deployment/web")
+
+    preview = undo_run.preview_undo(wiki.site, RestoreRequest(only=("wiki/pages",)), PlainReporter())
+    (warning,) = [line for line in preview.warnings if "keeps web:2" in line]
+    *names, _, time = shlex.split(warning.rpartition("drkit undo ")[-1])
+    result = undo(wiki, *names, at=parse_timestamp(time))
+
+    assert {planned.point for planned in result.sources} == {point}
+    assert wiki.api.get(f"{DEPLOYMENTS}/web")["spec"]["template"]["spec"]["containers"][0]["image"] == "web"
+    wiki.wait_for_pods()
 
 
 def test_hint_gives_up_only_what_cannot_be_saved(wiki: LiveWiki) -> None:

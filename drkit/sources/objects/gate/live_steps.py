@@ -24,6 +24,7 @@ from drkit.sources.objects.gate.application_steps import HeldData, plan_applicat
 from drkit.sources.objects.gate.changed_images import list_changed_images
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, belongs_to, describe_workload, is_on_node, workload_of
 from drkit.sources.objects.gate.data_users import is_part_of_database
+from drkit.sources.objects.gate.held_claims import require_no_held_claims
 from drkit.sources.objects.gate.keeper import gatekeeper, planned_data
 from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage
 from drkit.sources.objects.gate.passes import PodVerdicts
@@ -68,7 +69,10 @@ class HoldDataUsers(Step):
 
         verdicts = PodVerdicts(Gate(stage=GateStage.RESTORING, awaits=tuple(data)), cluster)
         users = [pod for pod in cluster.existing() if live.has_namespace(fields.namespace(pod))]
-        for workload in sorted({workload_of(pod) for pod in users if verdicts.awaited_by(pod)}):
+        stopped = sorted({workload_of(pod) for pod in users if verdicts.awaited_by(pod)})
+        require_no_held_claims(context, {workload.namespace for workload in stopped})
+
+        for workload in stopped:
             yield PlannedChange(f"stop {describe_workload(workload)} until the data is restored")
 
         yield from list_changed_images(context, cluster, data)

@@ -117,7 +117,7 @@ def _compare(context: RestoreContext) -> Iterator[Difference]:
         namespace = entry.name if entry.kind.kind == "Namespace" else entry.namespace
         live = cluster.get(namespace, entry.path)
 
-        if live is None or fields.at(live, "metadata", "deletionTimestamp"):
+        if live is None or restorable.is_being_deleted(live):
             yield Difference(entry, live=None, paths=[])
         elif paths := revertible_fields(entry, objects.load(entry), live):
             yield Difference(entry, live, paths)

@@ -32,6 +32,7 @@ from drkit.interfaces.saved_state import SavedState
 from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.objects.apply_order import ApplyPhase, can_be_operator
 from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.gate.held_claims import require_no_held_claims
 from drkit.sources.objects.gate.superseded_pods import remove_superseded_pods
 from drkit.sources.objects.helm_charts import HELM_CHARTS
 from drkit.sources.objects.restore import owners, readiness
@@ -164,16 +165,14 @@ class ApplySelectedObjects(_ApplyStep):
     """The selectors for the title, such as ``shop/Deployment/web, blog``."""
 
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:
+        require_no_held_claims(context, context.plan.namespaces)  # pods are restarted, replaced or deleted
         return list_object_changes(context)
 
-    @classmethod
-    def preflight(cls, context: RestoreContext) -> None:
-        """Refuse to overwrite an object before any pod is held, if this restore cannot save it."""
-        if context.policies.swaps_live_data or context.started:
-            return
+    def require_only_additions(self, call: StepCall) -> None:
+        require_no_held_claims(call.context, call.context.plan.namespaces)  # an added field may start a rollout
 
-        if overwritten := find_overwritten(context, find_differences(context)):
-            context.shared(SavedState).save([difference.entry.selector for difference in overwritten])
+        if overwritten := find_overwritten(call.context, find_differences(call.context)):
+            raise call.context.shared(SavedState).refusal([difference.entry.selector for difference in overwritten])
 
     def preview_warnings(self, context: RestoreContext) -> Iterable[str]:
         if not context.request.namespaces:

@@ -1,4 +1,4 @@
-"""The task ``merge``: restore into a volume that may be in use.
+"""The tasks ``merge`` and ``find_conflicts``: restore into a volume that may be in use.
 
 It compares both sides, decides what to write and what to remove, extracts into a staging directory, and then renames
 it into place. If a rename fails, all are reverted. Whatever it refuses, it refuses before the first change.
@@ -131,6 +131,18 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         "deleted": format_names(added),
         "excluded": format_names(excluded),
     }
+
+
+def find_conflicts(
+    repository: VolumeRepository, *, archive: str, archive_id: str, paths: Sequence[str], leave_out: Sequence[str]
+) -> Fields:
+    """Return as ``names`` the entries that ``merge`` would replace with the backup's. Nothing is changed."""
+    with repository.open() as opened:
+        walk = Walk(repository.controller, list(map(as_pattern, leave_out)))
+        sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk)
+
+    writes, stale_logs = select_changes(sides, prefer="backup")
+    return {"names": format_names([name for name in (*writes, *stale_logs) if name in sides.volume])}
 
 
 # Comparing both sides

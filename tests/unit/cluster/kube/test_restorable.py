@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import Object, Resource
-from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
+from drkit.cluster.kube.restorable import is_being_deleted, skip_reason, strip_generated_fields
 
 STATIC_CHARTS = "https://%{KUBERNETES_API}%/static/charts"
 
@@ -272,3 +272,10 @@ def test_jobs_that_read_volumes_are_not_restored(group: str, plural: str, kind: 
     assert _reason(group, plural, _object("v1", kind, {**metadata, "namespace": "shop"})) == ""
     assert _reason(group, plural, _object("v1", kind, {**metadata, "labels": {}})) == ""
     assert _reason("networking.k8s.io", "networkpolicies", _object("v1", "NetworkPolicy", metadata)) == ""
+
+
+@pytest.mark.parametrize(("name", "is_deleted"), [("data-queue-1", True), ("queue-1-scratch", False)])
+def test_claim_of_a_surplus_pod_is_being_deleted_but_an_ephemeral_one_is_not(name: str, *, is_deleted: bool) -> None:
+    metadata = {"name": name, "ownerReferences": [{"kind": "Pod", "name": "queue-1"}]}
+
+    assert is_being_deleted(_object("v1", "PersistentVolumeClaim", metadata, spec={"volumeName": "a"})) == is_deleted
