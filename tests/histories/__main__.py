@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.histories.events import EVENTS
-from tests.histories.play import Failure, Log, improvise, replay
+from tests.histories.play import Failure, Log, Search, improvise, replay
 from tests.histories.reduce import reduce_failure
 from tests.histories.story import format_story, history_of, parse_story
 from tests.support import ROOT
@@ -33,6 +33,7 @@ def main() -> int:
     search.add_argument("--minutes", type=float, default=30, help="start no new cluster after this time")
     search.add_argument("--seed", type=int, default=secrets.randbelow(10**6), help="that of the first cluster")
     search.add_argument("--applications", type=int, default=24, help="the histories on each cluster")
+    search.add_argument("--rounds", type=int, default=2, help="how often each history is backed up and repaired")
     search.add_argument("--without", action="append", default=[], choices=EVENTS, metavar="VERB", help="omit an event")
     search.add_argument("--reduce", type=int, default=1, metavar="N", help="reduce this many failures at the end")
 
@@ -56,6 +57,7 @@ def main() -> int:
 
 
 def _fuzz(options: argparse.Namespace) -> int:
+    search = Search(applications=options.applications, rounds=options.rounds, left_out=options.without)
     seed = options.seed
     started = time.monotonic()
     checked: Counter[str] = Counter()
@@ -65,7 +67,7 @@ def _fuzz(options: argparse.Namespace) -> int:
     while True:
         try:
             with _log_file(f"{seed}.log") as log:
-                play = improvise(seed, options.applications, options.without, log)
+                play = improvise(seed, search, log)
         except Exception:  # noqa: BLE001 - the other seeds are still of use
             _say(f"seed {seed}: the rig has failed; see {_OUTPUT}/{seed}.log\n{traceback.format_exc()}")
             broken_rigs += 1

@@ -116,10 +116,11 @@ class Application:
         return f"/mnt/{self.name}/data" if self.storage in _STATIC_LAYOUTS else ""
 
     @property
-    def main_volume(self) -> str:
-        """The name by which drkit knows the volume at ``/data``."""
-        source = self.mounts[0].source
-        return f"{self.name}/hostpath{source.replace('/', '_')}" if source.startswith("/") else f"{self.name}/{source}"
+    def volumes(self) -> list[str]:
+        """The names by which drkit knows the volumes of its files. The first one is at ``/data``."""
+        sources = dict.fromkeys(mount.source for mount in self.mounts)
+        names = [f"hostpath{source.replace('/', '_')}" if source.startswith("/") else source for source in sources]
+        return [f"{self.name}/{name}" for name in names]
 
     def sql_script(self, statement: str) -> str:
         """Return the script with which ``web`` runs a statement in its database."""

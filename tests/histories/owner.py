@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import tempfile
@@ -23,7 +24,7 @@ from tests.support.site import DRKIT
 
 CLUSTER_NAME = "k3s"
 
-_LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/drkit"
+_DURATION = re.compile(r"[\d.]+ (s|min)\b")
 _MAX_HINTS = 2
 _DEADLINE_SECONDS = 900
 _PATIENCE_SECONDS = 45
@@ -71,8 +72,6 @@ class Owner:
             status, output = self._execute(words, self.home, kill)
         self.log(f"$ {words}\n{output}exit {status} after {time.monotonic() - started:.1f} s")
 
-        if status < 0:
-            self._shorten_lease()
         if after and "--resume" in words:  # its changes were listed when it started
             output = after.output + output
 
@@ -84,6 +83,7 @@ class Owner:
             output=output,
             before=before,
             after=self.observe(),
+            backed_up_volumes=frozenset(volume for state in self.judge.backups.values() for volume in state.volumes),
             started=started,
             streamed=frozenset(streamed),
         )
@@ -125,11 +125,6 @@ class Owner:
     def observe(self) -> State:
         self.cluster.settle()
         return self.observer.observe()
-
-    def _shorten_lease(self) -> None:
-        """Stand in for the minute that the next command would wait for the Lease of a killed one."""
-        if self.cluster.api.get(_LEASE):
-            self.cluster.api.patch(_LEASE, {"spec": {"leaseDurationSeconds": 1}})
 
     def _kubectl(self, *arguments: str) -> None:
         self.log(f"$ kubectl {shlex.join(arguments)}")
@@ -206,10 +201,8 @@ class _Killer:
             self._text_seen = self._text_seen or now
             return now >= self._text_seen + self._moment.seconds
 
-        last_line = output.rstrip().rpartition("\n")[-1]
-        if last_line != self._progress and not (
-            last_line.startswith("waiting") and self._progress.startswith("waiting")
-        ):
+        last_line = _DURATION.sub("", output.rstrip().rpartition("\n")[-1])
+        if last_line != self._progress:
             self._progress = last_line
             self._progress_seen = now
 

@@ -20,7 +20,6 @@ from tests.histories.world import World
 
 Log = Callable[[str], None]
 
-_ROUNDS = 2
 _REPAIRS_IN_A_ROUND = 3
 _MAX_DRAWS = 20
 
@@ -98,10 +97,21 @@ def replay(story: Iterable[Event], log: Log) -> Play:
     return play
 
 
-def improvise(seed: int, application_count: int, left_out: Collection[str], log: Log) -> Play:
-    """Play random histories, without the events that have the verbs in ``left_out``."""
+@dataclass(frozen=True, kw_only=True)
+class Search:
+    """What each cluster of a search goes through."""
+
+    applications: int
+    rounds: int
+    """Each round has a backup, mistakes and repairs."""
+    left_out: Collection[str]
+    """The verbs of the events that are not drawn."""
+
+
+def improvise(seed: int, search: Search, log: Log) -> Play:
+    """Play random histories."""
     with new_play(log) as play:
-        _Generator(play, seed, application_count, left_out).run()
+        _Generator(play, seed, search).run()
 
     return play
 
@@ -109,11 +119,12 @@ def improvise(seed: int, application_count: int, left_out: Collection[str], log:
 class _Generator:
     """Draws the events in the order in which they do harm: writes, a backup, more writes, mistakes, and repairs."""
 
-    def __init__(self, play: Play, seed: int, application_count: int, left_out: Collection[str]) -> None:
+    def __init__(self, play: Play, seed: int, search: Search) -> None:
         self._play = play
-        self._types = [event_type for verb, event_type in EVENTS.items() if verb not in left_out]
+        self._rounds = search.rounds
+        self._types = [event_type for verb, event_type in EVENTS.items() if verb not in search.left_out]
         self._chance = random.Random(seed)  # noqa: S311 - a seed must give the same histories again
-        self._names = [f"app{number}" for number in range(1, application_count + 1)]
+        self._names = [f"app{number}" for number in range(1, search.applications + 1)]
 
     def run(self) -> None:
         self._happen(EVENTS["set-up"])
@@ -121,14 +132,15 @@ class _Generator:
             self._happen(EVENTS["deploy"], [name])
         self._each(Role.WRITE)
 
-        for round_number in range(_ROUNDS):
+        for round_number in range(self._rounds):
             if round_number:
                 self._draw([], Role.SETUP)
-                self._each(Role.WRITE, Role.CHANGE)
 
+            self._each(Role.WRITE, Role.CHANGE)
             self._happen(EVENTS["backup"])
             self._each(Role.WRITE)
             self._each(Role.CHANGE)
+            self._each(Role.WRITE, Role.CHANGE)
             self._each(Role.WRITE, Role.CHANGE)
             self._draw([], Role.SETUP)
             self._repair_some()

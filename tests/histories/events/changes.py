@@ -131,6 +131,27 @@ def delete(world: World, app: Application, *, what: str) -> bool:
     return True
 
 
+@event(Role.CHANGE, weight=1.5)
+def delete_claim(world: World, app: Application) -> bool:
+    """Delete only the claim. It stays for as long as a pod holds it."""
+    path = f"/api/v1/namespaces/{app.name}/persistentvolumeclaims/data"
+    if world.cluster.api.get(path) is None:
+        return False
+
+    world.cluster.api.delete(path)
+    return True
+
+
+@event(Role.CHANGE)
+def reinstall(world: World, app: Application) -> bool:
+    """Delete the workloads and their claims, and create them again. The claims get new volumes."""
+    if not delete(world, app, what="claims"):
+        return False
+
+    world.cluster.settle()
+    return recreate(world, app)
+
+
 @event(Role.CHANGE, weight=2)
 def recreate(world: World, app: Application) -> bool:
     """Create the objects that are missing, as ``kubectl apply`` or Flux does."""

@@ -36,7 +36,7 @@ _REFUSALS = {2, 14, 15, 16}
 @event(
     Role.REPAIR,
     weight=5,
-    what=("namespace", "namespace", "namespace-and-volume", "namespace-and-volume", "volume", "database", "settings"),
+    what=(*["namespace", "namespace-and-volume"] * 2, "volume", "other-volume", "database", "settings"),
     added=("delete", "delete", "delete", "keep"),
     point=("newest", "newest", "newest", "first"),
     then=_ENDINGS,
@@ -58,7 +58,7 @@ def undo_file(world: World, *apps: Application, file: str, then: str, hint: str)
     with_file = [app for app in apps if file == "page" or app.database == "sqlite"]
 
     for app in with_file:
-        _repair(world, [app], lambda group: ["undo", f"{group[0].main_volume}:{file}"], then, hint)
+        _repair(world, [app], lambda group: ["undo", f"{group[0].volumes[0]}:{file}"], then, hint)
     return bool(with_file)
 
 
@@ -126,7 +126,9 @@ def _names(world: World, app: Application, what: str) -> list[str]:
         case "namespace-and-volume" if app.static_directory:
             return [app.name, f"manifests/-/PersistentVolume/{app.name}"]
         case "volume":
-            return [app.main_volume]
+            return app.volumes[:1]
+        case "other-volume":
+            return app.volumes[1:]
         case "database":
             kind = "database" if app.database == "postgres" else "command"
             return [f"{kind}/{app.name}/db"] if app.has_server else []

@@ -10,6 +10,7 @@ import yaml
 from tests.histories.events.registry import Role, event
 from tests.histories.events.repairs import HINT_CHOICES
 from tests.histories.hints import problem_hints
+from tests.histories.judge.command import Words
 from tests.histories.judge.state import PRODUCTION
 from tests.histories.owner import CLUSTER_NAME, KillMoment
 from tests.histories.rig.cluster import WORKER
@@ -57,11 +58,19 @@ def status(world: World, *, hint: str) -> bool:
         if not new:
             break
 
-        for words in new:
+        for words in _merge_settings(new):
             world.owner.run(*words.words)
         followed += new
 
     return True
+
+
+def _merge_settings(commands: list[Words]) -> list[Words]:
+    """Give all options to one ``init``, because each one ends with a backup and its test."""
+    others = [words for words in commands if words.verb != "init"]
+    options = [word for words in commands if words.verb == "init" for word in words.words[1:]]
+
+    return commands if others == commands else [*others, Words(("init", *options))]
 
 
 @event(Role.SETUP, seconds=("0", "2", "5"))

@@ -6,21 +6,31 @@ app2: deploy storage=host-path  # the only hint for a surviving hostPath was --n
 app3: deploy storage=unpinned-host-path  # the undo saved the new node, and deleted on the old one
 app4: deploy storage=claim-and-host-path busy=yes  # it kept running during the save
 app5: deploy database=sqlite  # after a kill, the hint took back the entire volume
+app6: deploy  # the undo stopped the pod that held a deleted claim, whose volume was not the one in the backup
+app7: deploy storage=claim-and-host-path  # the same happened in the undo of another volume of that pod
 
 app1: write
 app2: write
 app3: write
 app4: write
 app5: write
+app6: write
+app7: write
 owner: backup
 
+app6: reinstall
 app1: write
 app2: write
 app3: write
 app5: write
+app6: write
+app7: write
+app6: delete-claim
+app7: delete-claim
 app1: delete
 app2: delete
 app3: move
 
-app1 app2 app3 app4: undo what=namespace-and-volume
+app7: undo what=other-volume
+app1 app2 app3 app4 app6: undo what=namespace-and-volume
 app5: undo-file file=app.db then=kill-when-saved

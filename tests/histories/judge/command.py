@@ -107,6 +107,8 @@ class Command:
     output: str
     before: State
     after: State
+    backed_up_volumes: frozenset[Volume] = frozenset()
+    """Those of earlier backups. Nothing else shows that a directory was the hostPath of a deleted workload."""
     started: float
     """By the monotonic clock."""
     streamed: Values = frozenset()

@@ -266,7 +266,7 @@ def _without_streams(values: Values) -> Values:
 
 def _volumes_with(item: Item, command: Command) -> list[Volume]:
     """Return the innermost volumes that have a file before or after a command. A hostPath counts on every node."""
-    volumes = {*command.before.volumes, *command.after.volumes}
+    volumes = {*command.before.volumes, *command.after.volumes, *command.backed_up_volumes}
     around = [volume for volume in volumes if item.name.startswith(f"{volume.path}/")]
     longest = max((len(volume.path) for volume in around), default=0)
 

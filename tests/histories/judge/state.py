@@ -66,6 +66,8 @@ class State:
     """When the observation ended, by the monotonic clock."""
     items: Mapping[Item, Values]
     volumes: tuple[Volume, ...] = ()
+    volume_paths: frozenset[str] = frozenset()
+    """Those of all PersistentVolumes, with or without a claim."""
     set_aside: Values = frozenset()
     """The rows of the databases that PostgreSQL has under another name."""
     skipped_volumes: frozenset[str] = frozenset()
@@ -76,12 +78,13 @@ class State:
 
     def files_of(self, volume: Volume) -> dict[str, Values]:
         """Return a volume's files by their relative paths, without those of the volumes inside it."""
-        inner = [other for other in self.volumes if other.path.startswith(f"{volume.path}/")]
+        paths = self.volume_paths.union(other.path for other in self.volumes)
+        inner = tuple(f"{path}/" for path in paths if path.startswith(f"{volume.path}/"))
 
         return {
             item.name.removeprefix(f"{volume.path}/"): values
             for item, values in self.items.items()
-            if volume.contains(item) and not any(other.contains(item) for other in inner)
+            if volume.contains(item) and not item.name.startswith(inner)
         }
 
     def objects_of(self, application: str) -> dict[str, Values]:
@@ -160,6 +163,7 @@ class Observer:
             time=time.monotonic(),
             items=with_values,
             volumes=volumes,
+            volume_paths=frozenset(item["spec"]["local"]["path"] for item in listings[PRODUCTION]["PersistentVolume"]),
             set_aside=frozenset(set_aside),
             skipped_volumes=frozenset(self.skipped_volumes),
         )
@@ -193,7 +197,8 @@ def _read_objects(place: str, listing: Mapping[str, list[Object]]) -> Iterator[t
             name = name_object(kind, item)
 
             is_generated = name.endswith("/kube-root-ca.crt")
-            if application_in(name) and not is_generated:
+            is_deleted = "deletionTimestamp" in item["metadata"]
+            if application_in(name) and not (is_generated or is_deleted):
                 yield Item(place, name), read_object(kind, item)
 
 
@@ -214,13 +219,14 @@ def _find_volumes(listing: Mapping[str, list[Object]], running: list[Object]) ->
         if claim["status"]["phase"] == "Bound":
             name = f"{claim['metadata']['namespace']}/{claim['metadata']['name']}"
             spec = bound[claim["spec"]["volumeName"]]
+            deleted_at = claim["metadata"].get("deletionTimestamp", "")
             (term,) = spec["nodeAffinity"]["required"]["nodeSelectorTerms"]
 
             yield Volume(
                 name=name,
                 node=term["matchExpressions"][0]["values"][0],
                 path=spec["local"]["path"],
-                identity=claim["metadata"]["uid"] + uids[claim["metadata"]["namespace"]],
+                identity=claim["metadata"]["uid"] + deleted_at + uids[claim["metadata"]["namespace"]],
                 is_mounted=name in mounted_claims,
             )
 

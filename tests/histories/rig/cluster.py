@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -126,16 +126,17 @@ class Cluster:
                 if not _has_its_pods(workload):
                     yield _describe(kind, workload)
 
-        for pod in self.list("/api/v1/pods"):
+        pods = self.list("/api/v1/pods")
+        for pod in pods:
             if _is_deleted(pod) or not (_is_ready(pod) or self._is_stuck(pod)):
                 yield _describe("pod", pod)
 
-        yield from self._unsettled_storage()
+        yield from self._unsettled_storage(pods)
 
-    def _unsettled_storage(self) -> Iterator[str]:
+    def _unsettled_storage(self, pods: Sequence[Object]) -> Iterator[str]:
         claims = {claim["metadata"]["uid"]: claim for claim in self.list("/api/v1/persistentvolumeclaims")}
         for claim in claims.values():
-            if _is_deleted(claim):
+            if _is_deleted(claim) and not any(_holds(pod, claim) for pod in pods):
                 yield _describe("claim", claim)
 
         for volume in self.list("/api/v1/persistentvolumes"):
@@ -234,6 +235,13 @@ def _describe(kind: str, item: Object) -> str:
 
 def _is_deleted(item: Object) -> bool:
     return "deletionTimestamp" in item["metadata"]
+
+
+def _holds(pod: Object, claim: Object) -> bool:
+    is_neighbor = pod["metadata"]["namespace"] == claim["metadata"]["namespace"]
+    names = [volume.get("persistentVolumeClaim", {}).get("claimName") for volume in pod["spec"].get("volumes", ())]
+
+    return is_neighbor and "nodeName" in pod["spec"] and claim["metadata"]["name"] in names
 
 
 def _is_ready(pod: Object) -> bool:
