@@ -80,7 +80,7 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
         _log.info("leaving out %s: backups after %s did not find it", choice.source.name, choice.point.id)
         findings += _judge_choice(selector.backups, plan, choice, is_omitted=True)
 
-    return plan.replace(sources=_planned_sources(used), findings=tuple(findings))
+    return plan.replace(sources=planned_sources(used), findings=tuple(findings))
 
 
 def empty_plan(config: Config, request: RestoreRequest) -> RestorePlan:
@@ -266,12 +266,13 @@ def _judge_choice(backups: Backups, plan: RestorePlan, choice: SelectedSource, *
 
 def with_readable_sources(plan: RestorePlan, backups: Backups, chosen: Iterable[SelectedSource]) -> RestorePlan:
     """Return a plan whose context can also read the chosen sources that no step uses, if their vault is open."""
-    readable = _planned_sources(choice for choice in chosen if choice.source.vault in backups.vaults)
+    readable = planned_sources(choice for choice in chosen if choice.source.vault in backups.vaults)
     by_name = {planned.source: planned for planned in (*readable, *plan.sources)}
     return plan.replace(sources=tuple(by_name.values()))
 
 
-def _planned_sources(chosen: Iterable[SelectedSource]) -> tuple[PlannedSource, ...]:
+def planned_sources(chosen: Iterable[SelectedSource]) -> tuple[PlannedSource, ...]:
+    """Describe the selected sources for a plan, with their ages."""
     now = SystemClock().now()
     return tuple(
         PlannedSource(

@@ -135,8 +135,8 @@ class _Generator:
         for round_number in range(self._rounds):
             if round_number:
                 self._draw([], Role.SETUP)
+                self._each(Role.WRITE, Role.CHANGE)
 
-            self._each(Role.WRITE, Role.CHANGE)
             self._happen(EVENTS["backup"])
             self._each(Role.WRITE)
             self._each(Role.CHANGE)

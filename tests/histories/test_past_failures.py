@@ -8,10 +8,11 @@ from tests.histories.play import replay
 from tests.histories.story import parse_story
 from tests.support.stages import variants
 
+pytestmark = pytest.mark.slow
+
 _STORIES = sorted(file.stem for file in Path(__file__).with_name("failures").glob("*.story"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", variants(_STORIES, in_ci=["applications"]))
 def test_story_breaks_no_promise(name: str) -> None:
     """Each story needs a cluster of its own. So the one for CI has many past failures side by side."""

@@ -83,6 +83,10 @@ class Words:
     def restores(self) -> bool:
         return self.verb in {"undo", "restore"} and "--plan" not in self
 
+    @property
+    def chooses_time(self) -> bool:
+        return any(option in self for option in ("--point", "--at", "--take"))
+
     def values_of(self, option: str) -> list[str]:
         return [value for word, value in pairwise(self.words) if word == option and not value.startswith("--")]
 

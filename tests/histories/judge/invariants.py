@@ -193,9 +193,8 @@ class Judge:
 
     def _newest_like(self, past: State, volume: Volume, command: Command) -> State:
         """Return the state that an undo should take a volume from. drkit may go back only to undo a loss."""
-        is_chosen = any(option in command.words for option in ("--point", "--at", "--take"))
         newest = self._newest_backup
-        if is_chosen or newest is None or newest.time < past.time:
+        if command.words.chooses_time or newest is None or newest.time < past.time:
             return past
 
         is_same_volume = newest.has_unchanged(volume) and command.before.has_unchanged(volume)
@@ -211,9 +210,13 @@ class Judge:
 
 
 def _compare_volume(command: Command, selector: Selector, past: State, volume: Volume) -> Iterator[str]:
-    # A claim may have a new directory by now. A hostPath comes back where it was.
-    is_claim = "/hostpath_" not in volume.name
-    successors = [other for other in command.after.volumes if other.name == volume.name and is_claim]
+    # A claim may have a new directory by now. A hostPath comes back where it was, or with a chosen time, to its pods.
+    if "/hostpath_" not in volume.name:
+        candidates = command.after.volumes
+    else:
+        candidates = command.before.volumes if command.words.chooses_time else ()
+
+    successors = [other for other in candidates if other.name == volume.name]
     live_volume = next(iter(successors), volume)
 
     before = command.before.files_of(live_volume)

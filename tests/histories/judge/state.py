@@ -55,6 +55,8 @@ class Volume:
     identity: str
     """Changes if its claim, its namespace or a workload of that namespace is deleted or recreated."""
     is_mounted: bool
+    is_deleted: bool = False
+    """Whether only a pod still holds its claim."""
 
     def contains(self, item: Item) -> bool:
         return item.place == self.node and item.name.startswith(f"{self.path}/")
@@ -99,7 +101,8 @@ class State:
 
     def has_unchanged(self, volume: Volume) -> bool:
         """Return whether the same objects as in another state still lead to a volume's directory."""
-        return any(replace(other, is_mounted=volume.is_mounted) == volume for other in self.volumes)
+        intact = [other for other in self.volumes if not other.is_deleted]
+        return any(replace(other, is_mounted=volume.is_mounted) == volume for other in intact)
 
     def is_left_out(self, volume: Volume, file: str) -> bool:
         """Return whether the owner has asked for no backup of a file."""
@@ -219,15 +222,15 @@ def _find_volumes(listing: Mapping[str, list[Object]], running: list[Object]) ->
         if claim["status"]["phase"] == "Bound":
             name = f"{claim['metadata']['namespace']}/{claim['metadata']['name']}"
             spec = bound[claim["spec"]["volumeName"]]
-            deleted_at = claim["metadata"].get("deletionTimestamp", "")
             (term,) = spec["nodeAffinity"]["required"]["nodeSelectorTerms"]
 
             yield Volume(
                 name=name,
                 node=term["matchExpressions"][0]["values"][0],
                 path=spec["local"]["path"],
-                identity=claim["metadata"]["uid"] + deleted_at + uids[claim["metadata"]["namespace"]],
+                identity=claim["metadata"]["uid"] + uids[claim["metadata"]["namespace"]],
                 is_mounted=name in mounted_claims,
+                is_deleted="deletionTimestamp" in claim["metadata"],
             )
 
     for workload in listing["Deployment"]:
