@@ -65,13 +65,15 @@ def digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
+_SLOWEST_KINDS = ("manifests", "database", "command")
+"""Each object or row is parsed on its own, which takes too long for CI."""
+
+
 def cases() -> Iterator[object]:
     for kind in KINDS:
         if kind not in WITHOUT_BULK:
-            # The API in memory parses and validates each object, which takes too long for CI.
-            yield pytest.param(
-                kind, beyond_buffers, marks=pytest.mark.hours if kind == "manifests" else pytest.mark.slow
-            )
+            stage = pytest.mark.hours if kind in _SLOWEST_KINDS else pytest.mark.slow
+            yield pytest.param(kind, beyond_buffers, marks=stage)
 
     for kind in ("datastore", "command"):  # one from a node, and one from a pod
         yield pytest.param(kind, beyond_output_limits, marks=pytest.mark.hours)

@@ -66,6 +66,7 @@ def cluster() -> Iterator[Plane]:
         yield running
 
 
+@pytest.mark.hours
 def test_interrupted_move_of_an_nfs_server_continues(cluster: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
     volume, _ = hosts.nfs_storage("default/media", server="10.0.0.2", path="/srv/nfs/media")
     on_nas, _ = hosts.nfs_storage("default/nas", server="10.0.0.20", path="/media")

@@ -152,7 +152,6 @@ def test_pull_of_the_operator_needs_its_manifest(
     assert "/cnpg.yaml" in mirror.requests
 
 
-@pytest.mark.slow
 def test_real_lab_refuses_each_stand_in(
     mirror: Mirror, spec: LabSpec, docker_engine: DockerClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,7 +41,7 @@ from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 PROXY = "10.9.0.1"
 SHOP = "shop.example.com"

@@ -11,7 +11,7 @@ from tests.support.postgres.dump_routes import start_server
 from tests.support.runbooks import guide
 from tests.support.site import Site
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 _HEALTHY = """
 create table note as select g as id, md5(g::text) from generate_series(1, 100) g;

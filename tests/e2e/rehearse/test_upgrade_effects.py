@@ -34,7 +34,7 @@ def definition(*served: str) -> Object:
     return {**kind, "metadata": {"name": "toys.a.example"}, "spec": spec}
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_reverted_edits_and_removed_apis_are_errors() -> None:
     with plane() as cluster:
 

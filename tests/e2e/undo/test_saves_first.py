@@ -102,9 +102,11 @@ def test_volume_of_a_deleted_claim_does_not_go_with_the_stopped_pod(wiki: LiveWi
     wiki.page.write_text("newer")
     wiki.api.delete(PAGES)
 
-    for other in ("wiki/configmap/settings", "command/wiki/notes"):  # either may restart the pod
-        with pytest.raises(PreflightFailed, match="would be gone if its pod were stopped") as raised:
-            undo(wiki, other)
+    # Either undo might stop the pod: it reads the one, and is a client of the other.
+    with pytest.raises(PreflightFailed, match="would be gone if its pod were stopped"):
+        undo(wiki, "wiki/configmap/settings")
+    with pytest.raises(PreflightFailed, match="would be gone if its pod were stopped") as raised:
+        undo(wiki, "command/wiki/notes")
 
     _, _, claim = raised.value.hint.splitlines()[0].rpartition("drkit undo ")
     result = undo(wiki, claim)
