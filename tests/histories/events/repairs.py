@@ -95,7 +95,8 @@ def _repair(
         command = _continue_after_kill(world, command)
 
     last = world.owner.follow_hints(command, int(hint))
-    if then == "revert" and last.status == 0 and not was_killed and command.status in {0, *_REFUSALS}:
+    has_revert = last.words.verb == "undo" and last.status == 0
+    if then == "revert" and has_revert and not was_killed and command.status in {0, *_REFUSALS}:
         world.owner.revert(last)
     if then == "follow-warning":
         for words in warning_hints(last)[:1]:
