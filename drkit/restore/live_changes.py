@@ -90,7 +90,8 @@ def removal_commands(changes: Sequence[PlannedChange]) -> Iterator[str]:
         if Ref("", f"namespaces/{namespace}") in created:  # deleting the namespace deletes its objects
             continue
 
-        command = ["kubectl", "delete", "--ignore-not-found"]  # the revert of a namespace has deleted some
+        # The revert of a namespace has deleted some already, and a pod may hold a claim for good.
+        command = ["kubectl", "delete", "--ignore-not-found", "--wait=false"]
         if namespace:
             command += ["-n", namespace]
         command += [item.name for item in created if item.namespace == namespace]

@@ -134,14 +134,7 @@ def _schema(server: CaseServer) -> str:
     return re.sub(r"\\(un)?restrict .*", "", subprocess.check_output(argv, text=True))
 
 
-@pytest.mark.parametrize(
-    ("route", "exists"),
-    [
-        ("pod", True),
-        pytest.param("dsn", False, marks=pytest.mark.hours),
-        pytest.param("directory", False, marks=pytest.mark.hours),
-    ],
-)
+@pytest.mark.parametrize(("route", "exists"), [("dsn", False), ("pod", True), ("directory", False)])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_load_runs_expressions_without_privileges(
     source: CaseServer, target: CaseServer, tmp_path: Path, attack: str, route: str, exists: bool

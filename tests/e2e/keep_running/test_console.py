@@ -300,7 +300,6 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
     return [f"{path}?{urlencode(arguments)}" for path, arguments in pages]
 
 
-@pytest.mark.hours
 def test_every_page_is_accessible_and_shows_names_as_text_and_no_values(site: Site, api: MemoryApi, page: Page) -> None:
     addresses = make_history(site, api)
     texts = {}

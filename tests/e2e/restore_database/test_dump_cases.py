@@ -55,19 +55,14 @@ def new_server(lab_directory: Path) -> Iterator[CaseServer]:
 
 
 def each_case_by(*routes: tuple[str, bool]) -> pytest.MarkDecorator:
-    """Run a test for each case and route. A route comes with whether its target database exists.
-
-    CI runs every third one.
-    """
+    """Run a test for each case and route. A route comes with whether its target database exists."""
     combinations = [
         (case, route, exists)
         for case in cases_for(versions.DEFAULT)
         for route, exists in routes
         if exists or case != "many_large_objects"
     ]
-    in_ci = combinations[::3]
-    parameters = [pytest.param(*item, marks=() if item in in_ci else pytest.mark.hours) for item in combinations]
-    return pytest.mark.parametrize(("case", "route", "exists"), parameters)
+    return pytest.mark.parametrize(("case", "route", "exists"), combinations)
 
 
 @each_case_by(("pod", True))  # test_deep_verification loads each case into a new database

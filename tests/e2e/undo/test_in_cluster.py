@@ -73,7 +73,7 @@ def test_object_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
     assert [change.description for change in result.changes] == ["create ConfigMap wiki/settings"]
     assert result.report
     assert (result.revert, result.report.notes, wiki.api.get(SETTINGS)["data"]) == ("", (), {"theme": "light"})
-    assert result.remove == ("kubectl delete --ignore-not-found -n wiki configmaps/settings",)
+    assert result.remove == ("kubectl delete --ignore-not-found --wait=false -n wiki configmaps/settings",)
 
     assert undo(wiki, "wiki/cm/settings").report is None
     assert f"lost ConfigMap/settings before this backup; to bring that back too: --point {good}" in str(
@@ -264,7 +264,7 @@ def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsy
         wiki.api.patch(SETTINGS, {"metadata": {"finalizers": ["example.org/slow"]}})
         unblock = _OnNote("is being deleted", lambda: wiki.api.patch(SETTINGS, {"metadata": {"finalizers": None}}))
         result = undo(wiki, "wiki", point=point[-6:], reporter=unblock)
-        assert result.remove == ("kubectl delete --ignore-not-found namespaces/wiki",)
+        assert result.remove == ("kubectl delete --ignore-not-found --wait=false namespaces/wiki",)
         assert "namespace wiki is being deleted" in capsys.readouterr().err
     else:
         wiki.back_up("manifests")
