@@ -119,9 +119,8 @@ def plan_for(config: Config, topology: Mapping[str, Any], **options: Any) -> Res
     return plan_restore(config, backup, RestoreRequest(target="new", **options))
 
 
-@pytest.mark.parametrize(
-    "speed", [pytest.param(20, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.hours)], ids="{}x".format
-)
+@pytest.mark.hours
+@pytest.mark.parametrize("speed", [20, 1], ids="{}x".format)
 @pytest.mark.timeout(900)
 def test_150_nodes_need_at_most_1500_requests(
     api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, speed: int

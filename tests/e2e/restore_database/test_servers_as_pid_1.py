@@ -26,7 +26,7 @@ from tests.support.lab.volume_image import build_image
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 NAMESPACE = "pid-1"
 NODE = "agent-1"
@@ -163,7 +163,7 @@ def test_backup_check_and_load_leave_the_servers_alone(servers: Servers) -> None
 @pytest.mark.parametrize(
     ("name", "command", "number"),
     [
-        pytest.param("alpine", "backup", signal.SIGTERM, marks=pytest.mark.hours),
+        ("alpine", "backup", signal.SIGTERM),
         ("debian", "backup", signal.SIGKILL),
         ("alpine", "restore", signal.SIGTERM),
     ],
