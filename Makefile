@@ -61,14 +61,14 @@ test-slow: setup ## run the tests that take seconds or minutes each
 	@tools/prometheus
 	@tools/engine
 	@$(MAKE) stage STAGE=slow
-	@$(PYTEST) -m alone --junit-xml=build/alone.xml
+	@$(PYTEST) -m 'alone and not hours' --junit-xml=build/alone.xml
 
 # The one lab of the quick stage is left out: the slow ones lose and restore a cluster twice.
 test-ci: setup ## lint, and run the quick and the slow tests beside the slow labs
 	@tools/prometheus
 	@tools/engine
 	@$(MAKE) --jobs=2 stage-labs ci-processes STAGE=slow
-	@$(PYTEST) -m alone --junit-xml=build/alone.xml
+	@$(PYTEST) -m 'alone and not hours' --junit-xml=build/alone.xml
 
 .PHONY: ci-processes
 ci-processes:
@@ -78,6 +78,7 @@ ci-processes:
 test-hours: setup ## run what CI does not run
 	@tools/engine
 	@$(MAKE) stage STAGE=hours
+	@$(PYTEST) -m 'alone and hours' --junit-xml=build/hours-alone.xml || [ $$? = 5 ] # a shard may have no such test
 	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
 
 # A lab mostly waits, and the other tests use the processors meanwhile.
