@@ -39,6 +39,16 @@ function startClock() {
   staleAt = seconds === undefined ? Infinity : Date.now() + 1000 * seconds;
 }
 
+/** Return the server's complete answer for this page, or null if the connection fails before or during it. */
+async function fetchPage() {
+  try {
+    const response = await fetch(location.href);
+    return { ok: response.ok, text: await response.text() };
+  } catch {
+    return null;
+  }
+}
+
 /** Request the page again until the server has nothing more to add. */
 async function update(delay) {
   let isUpdating = true;
@@ -46,11 +56,11 @@ async function update(delay) {
     await new Promise((resolve) => setTimeout(resolve, delay));
     delay = Math.min(2 * delay + 100, 1000);
     if (document.hidden) continue;
-    const response = await fetch(location.href).catch(() => null);
+    const response = await fetchPage();
     document.getElementById("offline").hidden = response !== null;
     if (response === null) continue;
     if (!response.ok) return location.reload();
-    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    const page = new DOMParser().parseFromString(response.text, "text/html");
     isUpdating = "updating" in page.getElementById("notices").dataset;
     document.title = page.title;
     for (const selector of ["main", "footer", "#notices"]) {
