@@ -11,7 +11,7 @@ from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.config.model import Config
 from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.sources.kinds import find_kind, record_inventory, report_inventory
+from drkit.sources.kinds import discover_kind, find_kind, record_inventory, report_inventory
 
 
 def _cpu_seconds() -> float:
@@ -30,7 +30,7 @@ def main() -> None:
     call = DiscoveryCall(config, api, nodes=(LocalNode(node),))
 
     started = _cpu_seconds()
-    volumes = find_kind("volumes").discover(call)
+    volumes = discover_kind(find_kind("volumes"), call)
     record_inventory(call)
     report_inventory(call)
     print(len(volumes), _cpu_seconds() - started)

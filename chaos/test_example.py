@@ -12,7 +12,7 @@ import pytest
 
 from drkit import api
 from drkit.pytest_plugin import DrillFixture, ScratchDatabaseFixture
-from drkit_lab.testcontainer import K3sLab
+from drkit_lab.disposable import K3sLab
 
 
 @pytest.fixture(scope="session")

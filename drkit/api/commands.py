@@ -51,8 +51,6 @@ class RestoreOptions(_CommonOptions, total=False):
     path: Sequence[str]
     mode: Literal["etcd", "manifests"]
     namespace: Sequence[str]
-    open_network: bool
-    strict: bool
     volumes: Literal["backup", "existing"]
     resume: bool
     give_up: Sequence[str]

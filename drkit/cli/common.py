@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 
 import typer
-from typer._click import Command
 
 from drkit.common import shutdown
 from drkit.common.config_option import add_config_option, suggesting_config
@@ -56,7 +55,7 @@ def repeat_config_in_hints(ctx: typer.Context, value: Path | None) -> Path | Non
     return value
 
 
-def _list_commands(name: str, command: Command) -> Iterator[tuple[str, bool]]:
+def _list_commands(name: str, command: Any) -> Iterator[tuple[str, bool]]:
     """Yield the full name of the command and of each one below it, and whether it accepts ``--config``."""
     yield name, any("--config" in parameter.opts for parameter in command.params)
 

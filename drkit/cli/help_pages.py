@@ -11,10 +11,9 @@ import os
 import re
 import textwrap
 from collections.abc import Mapping
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import typer
-from typer._click import Command, Context, HelpFormatter, Parameter
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
@@ -31,8 +30,8 @@ _COMMAND_GROUPS = {
 _OPTION_GROUPS = {
     "restore": {
         "What to restore": "--point --at --take --only --path --volumes --mode",
-        "Where to restore": "--to --kubeconfig --namespace --open-network",
-        "Safety": "--plan --resume --strict --confirm --allow-data-loss --give-up",
+        "Where to restore": "--to --kubeconfig --namespace",
+        "Safety": "--plan --resume --confirm --allow-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
         "On a new machine": "--recovery-key",
         "Rarely needed": "--from-vault --expect-point --no-adopt --manual-dns --no-save",
@@ -50,6 +49,12 @@ _NUMBER_RANGE = re.compile(r"\s*\[[\d.]+<=x<=[\d.]+\]|; x>=[\d.]+")
 """Typer's ``[0<=x<=65535]`` or ``; x>=1``. The help leaves it out, and the error for a wrong value names the limits."""
 _UNBREAKABLE_SPACE = "\0"
 """Takes the place of a space while a text is wrapped."""
+
+# Typer does not export the base classes of its contexts, formatters, commands and parameters.
+Context = Any
+HelpFormatter = Any
+Command = Any
+Parameter = Any
 
 
 class _Row(NamedTuple):

@@ -35,7 +35,6 @@ from drkit.cli.restore_options import (
     OnlyOption,
     PlanOption,
     PointOption,
-    StrictOption,
     TargetOption,
     parse_mode,
     parse_restore_time,
@@ -92,7 +91,6 @@ def rehearse(
     expect_point: ExpectPointOption = None,
     allow_data_loss: AllowDataLossOption = False,
     mode: ModeOption = "",
-    strict: StrictOption = False,
     plan: PlanOption = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -124,7 +122,6 @@ def rehearse(
         expect_points=tuple(expect_point or ()),
         allow_data_loss=allow_data_loss,
         mode=parse_mode(mode),
-        strict=strict,
     )
 
     site = open_site(config_file, uses_records=True)

@@ -68,9 +68,6 @@ NamespaceOption = Annotated[
     list[str] | None,
     typer.Option("--namespace", metavar="OLD=NEW", help="Rename a namespace; may be repeated."),
 ]
-OpenNetworkOption = Annotated[
-    bool, typer.Option("--open-network", help="Let the copy of a namespace reach all that the original reaches.")
-]
 FromVaultOption = Annotated[
     str,
     typer.Option(
@@ -84,9 +81,6 @@ ExpectPointOption = Annotated[
     typer.Option(metavar="ID", help="Stop unless the vaults have this point: detects a rollback; may be repeated."),
 ]
 PlanOption = Annotated[bool, typer.Option("--plan", help="Only show the steps. Exit with 16 if they would be refused.")]
-StrictOption = Annotated[
-    bool, typer.Option("--strict", help="Restore a database completely or not at all, instead of exiting with 3.")
-]
 AllowDataLossOption = Annotated[
     bool, typer.Option("--allow-data-loss", help="Continue despite the loss of data that a refusal has named.")
 ]

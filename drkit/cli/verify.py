@@ -10,7 +10,6 @@ The report tells four kinds of problems apart:
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
@@ -34,7 +33,6 @@ from drkit.common.errors import PreflightFailed, UsageError, VerificationFailed
 from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
-    from drkit.cluster.kube.api import KubeApi
     from drkit.vault.site import Site
     from drkit.verify.run import VerifyReport, VerifyRequest
 
@@ -70,12 +68,6 @@ def verify(
     deep: Annotated[
         bool, typer.Option("--deep", help="Restore into a scratch server and compare the contents.")
     ] = False,
-    api: Annotated[
-        Path | None,
-        typer.Option(
-            "--api", metavar="KUBECONFIG", help="With --deep: also apply every object to this cluster as a dry run."
-        ),
-    ] = None,
     postgres: Annotated[
         int | None,
         typer.Option(metavar="VERSION", min=10, max=99, help="With --deep: test an upgrade to this major version."),
@@ -99,13 +91,11 @@ def verify(
     from drkit.vault.site import open_site
     from drkit.verify.run import VerifyRequest
 
-    if api is not None and not deep:
-        raise UsageError("--api requires --deep")
-    if postgres and (api or not deep):
-        raise UsageError("--postgres requires --deep, and cannot be combined with --api")
+    if postgres and not deep:
+        raise UsageError("--postgres requires --deep")
 
     site = open_site(config_file, uses_records=True)
-    request = VerifyRequest(point=point, deep=deep, from_vault=from_vault, api=_connect(api))
+    request = VerifyRequest(point=point, deep=deep, from_vault=from_vault)
 
     if postgres:
         exit_code = _verify_upgrade(site, request, postgres, as_json=as_json)
@@ -231,13 +221,3 @@ def _summarize(report: VerifyReport) -> str:
     if report.unreachable:
         return "all reachable archives are intact"
     return "everything is intact"
-
-
-def _connect(kubeconfig: Path | None) -> KubeApi | None:
-    if kubeconfig is None:
-        return None
-
-    from drkit.cluster.kube.client import connect
-    from drkit.cluster.kube.kubeconfig import load_kubeconfig
-
-    return connect(load_kubeconfig(kubeconfig))

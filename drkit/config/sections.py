@@ -512,8 +512,6 @@ class Target(Model):
 
     The SSH port is also opened beside an inherited firewall that blocks it.
     """
-    allow_no_firewall: bool = False
-    """Accepts public Hetzner servers without a firewall. Their API, kubelet and etcd ports are then public."""
     dns: list[Annotated[str, Field(pattern=r"^(\*\.)?[a-z0-9_][a-z0-9_.-]*[a-z0-9]$")]] = []
     """Names to point at the new cluster although no backup has followed them to the old one. Others move anyway."""
     dns_command: list[str] = []

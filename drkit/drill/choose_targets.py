@@ -53,7 +53,6 @@ _SELECTOR_DESCRIPTIONS = {
     "etcd": "a node with an etcd member",
     "any": "in the cluster",
 }
-_EXTERNAL_ETCD_FAULTS = frozenset({"kill-process", "restart-service"})
 _DNS_LABELS = {"k8s-app": "kube-dns"}
 _DNS_PORT = 53
 _MIN_SERVERS_FOR_FAILOVER = 2
@@ -138,8 +137,9 @@ def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )
 
-    if selector.node == "etcd" and snapshot.external_etcd and fault.fault not in _EXTERNAL_ETCD_FAULTS:
-        raise PreflightFailed(f"{label}: the machines of an external etcd take only kill-process and restart-service")
+    if selector.node == "etcd" and snapshot.external_etcd and not FAULT_KINDS[fault.fault].fits_external_etcd:
+        fitting = " and ".join(name for name, kind in FAULT_KINDS.items() if kind.fits_external_etcd)
+        raise PreflightFailed(f"{label}: the machines of an external etcd take only {fitting}")
 
     candidates = [node for node in matching if selector.name is None or node.name == selector.name]
     eligible: list[NodeView] = []
@@ -218,17 +218,16 @@ def _ineligibility_reason(fault: FaultSpec, node: NodeView, snapshot: ClusterSna
     if not node.ready:
         return "is not ready"
 
-    match fault.fault:
-        case "detach" if snapshot.targets is None:
-            return "is not behind a known load balancer"
-        case "detach" if node.name not in (snapshot.targets or ()):
-            return "is not a target of the load balancer"
-        case "isolate-from-api" | "block-client" if node.is_server:
-            return "serves the API itself"
-        case "cordon" | "drain" | "reboot" if node.cordoned:
-            return "is already cordoned"
-        case _:
-            return ""
+    kind = FAULT_KINDS[fault.fault]
+    if kind.needs_balancer and snapshot.targets is None:
+        return "is not behind a known load balancer"
+    if kind.needs_balancer and node.name not in (snapshot.targets or ()):
+        return "is not a target of the load balancer"
+    if kind.needs_remote_api and node.is_server:
+        return "serves the API itself"
+    if kind.cordons and node.cordoned:
+        return "is already cordoned"
+    return ""
 
 
 def _discover_options(label: str, fault: FaultSpec, node: NodeView, snapshot: ClusterSnapshot) -> dict[str, object]:

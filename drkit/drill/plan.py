@@ -35,10 +35,10 @@ from drkit.drill.preconditions import (
     replication_problems,
     unfinished_restores,
 )
-from drkit.drill.refusals import DELETE_POD, NO_WATCHDOG, NotApplicable, Preconditions, find_refusals, is_forced
+from drkit.drill.refusals import NO_WATCHDOG, NotApplicable, Preconditions, find_refusals, is_forced
 from drkit.drill.request_paths import trace_request_paths
 from drkit.drill.resolved_scenario import CONTROL_PROBE, PATCHES_KEPT, Drill, RequestPath
-from drkit.drill.scenario_model import Scenario
+from drkit.drill.scenario_model import FAULT_KINDS, Scenario
 from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.drill.target_cluster import DrillCluster
 from drkit.sources.kinds import backed_up_names
@@ -267,6 +267,6 @@ def _patches_that_must_survive(cluster: DrillCluster, drill: Drill) -> frozenset
 def _breaks_own_node(drill: Drill, facts: Preconditions) -> bool:
     """Return whether a fault affects the node that drkit runs on. Deleting a pod there does not count."""
     return any(
-        facts.local_node in assessment.affected_nodes and injection.fault != DELETE_POD
+        facts.local_node in assessment.affected_nodes and not FAULT_KINDS[injection.fault].spares_node
         for injection, assessment in zip(drill.injections, facts.assessments, strict=True)
     )

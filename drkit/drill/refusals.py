@@ -26,6 +26,7 @@ from drkit.common.values import Ref
 from drkit.config.time_formats import DailyWindow
 from drkit.drill.faults.base import FaultAssessment
 from drkit.drill.resolved_scenario import DNS, NOTHING_LOST, PROMOTED, SQL_KINDS, VIA_AFFECTED, Drill, Injection
+from drkit.drill.scenario_model import FAULT_KINDS, FaultKind
 
 # Refusals that always block a drill.
 NOT_ALLOWED = "not-allowed"
@@ -51,11 +52,6 @@ ALL = "all"
 # Warnings, which never block a drill.
 BUDGET = "disruption-budget"
 ASYNCHRONOUS = "asynchronous"
-
-DRAIN = "drain"
-DELETE_POD = "delete-pod"
-_ETCD_SAFE_FAULTS = frozenset({DELETE_POD, DRAIN, "cordon", "detach", "block-client", "isolate-from-api"})
-"""The faults that take no etcd member down."""
 
 TUNNELED_KINDS = SQL_KINDS | {DNS}
 """The probe kinds whose endpoints are internal to the cluster."""
@@ -157,6 +153,10 @@ class _PlannedFault(NamedTuple):
 
     injection: Injection
     assessment: FaultAssessment
+
+    @property
+    def kind(self) -> FaultKind:
+        return FAULT_KINDS[self.injection.fault]
 
     @property
     def label(self) -> str:
@@ -286,7 +286,7 @@ def _check_quorum(faults: Sequence[_PlannedFault], facts: Preconditions) -> Iter
     healthy = [member for member in members if member.ready and member.is_etcd_voter]
 
     for concurrent in _concurrent_faults(faults):
-        affected = _affected_nodes(concurrent, ignored=_ETCD_SAFE_FAULTS)
+        affected = _affected_nodes(fault for fault in concurrent if not fault.kind.spares_etcd)
         lost = sorted(affected & {member.name for member in members})
         remaining = [member for member in healthy if member.name not in affected]
 
@@ -302,7 +302,7 @@ def _check_quorum(faults: Sequence[_PlannedFault], facts: Preconditions) -> Iter
 def _check_single_node(faults: Sequence[_PlannedFault]) -> Iterator[Finding]:
     """Refuse concurrent faults on several nodes. Pod deletions do not count."""
     for concurrent in _concurrent_faults(faults):
-        affected = sorted(_affected_nodes(concurrent, ignored={DELETE_POD}))
+        affected = sorted(_affected_nodes(fault for fault in concurrent if not fault.kind.spares_node))
         if len(affected) > 1:
             message = f"several nodes would be affected at the same time: {', '.join(affected)}"
             yield Finding(code=SEVERAL_NODES, message=message)
@@ -367,7 +367,7 @@ def _check_probe_routes(drill: Drill, faults: Sequence[_PlannedFault], facts: Pr
 def _check_budgets(faults: Sequence[_PlannedFault], facts: Preconditions) -> Iterator[Finding]:
     """Warn if a drain has to evict more pods than a PodDisruptionBudget allows at once."""
     for injection, assessment in faults:
-        if injection.fault not in {DRAIN, "reboot"}:
+        if not FAULT_KINDS[injection.fault].evicts:
             continue
 
         for budget in facts.budgets:
@@ -398,14 +398,8 @@ def _check_replication(drill: Drill, faults: Sequence[_PlannedFault], facts: Pre
             )
 
 
-def _affected_nodes(faults: Iterable[_PlannedFault], *, ignored: Collection[str] = ()) -> set[str]:
-    """Return the nodes that the faults affect, leaving out the ``ignored`` kinds of fault."""
-    nodes: set[str] = set()
-    for injection, assessment in faults:
-        if injection.fault not in ignored:
-            nodes.update(assessment.affected_nodes)
-
-    return nodes
+def _affected_nodes(faults: Iterable[_PlannedFault]) -> set[str]:
+    return {node for fault in faults for node in fault.assessment.affected_nodes}
 
 
 def _concurrent_faults(faults: Sequence[_PlannedFault]) -> Iterator[list[_PlannedFault]]:

@@ -19,7 +19,7 @@ The docstrings of the models and their fields are the descriptions in ``chaos/sc
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, Union, cast
 from urllib.parse import urlsplit
 
@@ -196,6 +196,12 @@ class FaultKind:
         target_type: ``node`` or ``pod``.
         options: the model of the options that a scenario can set.
         discovered: the model of the options that are filled in from the cluster.
+        spares_etcd: an etcd member on the node keeps running. By default, it counts as down for the quorum.
+        fits_external_etcd: the target may be a machine of an external etcd, which is no node.
+        needs_balancer: the node must be a target of the load balancer.
+        needs_remote_api: the node must not serve the API itself.
+        cordons: the revert makes the node schedulable, so it must not be cordoned before.
+        evicts: the node's pods are evicted, which a PodDisruptionBudget can delay.
     """
 
     description: str
@@ -203,24 +209,57 @@ class FaultKind:
     options: type[FaultOptions] = NoOptions
     discovered: type[Peers | ApiEndpoints | ApiEndpointsByServer] | None = None
 
+    _: KW_ONLY
+    spares_etcd: bool = False
+    fits_external_etcd: bool = False
+    needs_balancer: bool = False
+    needs_remote_api: bool = False
+    cordons: bool = False
+    evicts: bool = False
+
+    @property
+    def spares_node(self) -> bool:
+        """Whether the node keeps serving, as when a single pod is deleted."""
+        return self.target_type == POD
+
 
 FAULT_KINDS: dict[str, FaultKind] = {
     "power-off": FaultKind("power the machine off, then on again", NODE),
-    "detach": FaultKind("remove the node from the load balancer's targets", NODE),
+    "detach": FaultKind(
+        "remove the node from the load balancer's targets", NODE, spares_etcd=True, needs_balancer=True
+    ),
     "isolate": FaultKind("block traffic between the node and its peers", NODE, discovered=Peers),
-    "isolate-from-api": FaultKind("block traffic between the node and all API servers", NODE, discovered=ApiEndpoints),
+    "isolate-from-api": FaultKind(
+        "block traffic between the node and all API servers",
+        NODE,
+        discovered=ApiEndpoints,
+        spares_etcd=True,
+        needs_remote_api=True,
+    ),
     "block-client": FaultKind(
-        "block traffic between the node and its current API server", NODE, discovered=ApiEndpointsByServer
+        "block traffic between the node and its current API server",
+        NODE,
+        discovered=ApiEndpointsByServer,
+        spares_etcd=True,
+        needs_remote_api=True,
     ),
     "fill-disk": FaultKind("fill a file system on the node", NODE, FillDiskOptions),
-    "kill-process": FaultKind("send a signal to a process on the node", NODE, KillProcessOptions),
+    "kill-process": FaultKind(
+        "send a signal to a process on the node", NODE, KillProcessOptions, fits_external_etcd=True
+    ),
     "stall": FaultKind("stop k3s and all pods on the node for a few seconds", NODE, StallOptions),
-    "restart-service": FaultKind("restart a systemd service on the node", NODE, RestartServiceOptions),
+    "restart-service": FaultKind(
+        "restart a systemd service on the node", NODE, RestartServiceOptions, fits_external_etcd=True
+    ),
     "upgrade-k3s": FaultKind("upgrade k3s on the node, as its installer does", NODE),
-    "delete-pod": FaultKind("delete a pod, which its controller then replaces", POD, DeletePodOptions),
-    "cordon": FaultKind("mark the node unschedulable", NODE),
-    "drain": FaultKind("cordon the node and evict its pods", NODE),
-    "reboot": FaultKind("detach and drain the node, shut it down, then start it again", NODE),
+    "delete-pod": FaultKind(
+        "delete a pod, which its controller then replaces", POD, DeletePodOptions, spares_etcd=True
+    ),
+    "cordon": FaultKind("mark the node unschedulable", NODE, spares_etcd=True, cordons=True),
+    "drain": FaultKind("cordon the node and evict its pods", NODE, spares_etcd=True, cordons=True, evicts=True),
+    "reboot": FaultKind(
+        "detach and drain the node, shut it down, then start it again", NODE, cordons=True, evicts=True
+    ),
 }
 
 

@@ -15,7 +15,6 @@ from drkit.cluster.topology import (
 from drkit.common.values import Value
 from drkit.interfaces.extraction import ExtractCall
 from drkit.steps.base import RestoreContext, Step
-from drkit.steps.found_data import FoundData
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.refill import Refill
 from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
@@ -79,10 +78,6 @@ class Restorer:
         """Look at a cluster that the user has rebuilt, and add what this kind finds there. Change nothing."""
         return refill
 
-    def find_live(self, context: RestoreContext) -> dict[str, FoundData]:
-        """Return what the live cluster has in the place of an undo's sources, by name. Change nothing."""
-        return {}
-
     def can_be_isolated(self, source: SourceEntry) -> bool:
         """Return whether a cluster that is rebuilt from this source needs nothing outside its nodes."""
         return True
@@ -92,9 +87,6 @@ class Restorer:
 
     def plan(self, draft: PlanDraft) -> None:
         """Add the steps for this kind. A rebuild asks every kind, and any other restore the requested ones."""
-
-    def complete_partial(self, draft: PlanDraft) -> None:
-        """Add steps to a restore into a running cluster. Every kind is asked, after the requested ones have planned."""
 
     def source_selector(self, selector: str) -> str:
         """Return the part of a value of ``--only`` that names the source, without the items that it selects inside."""

@@ -17,7 +17,6 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
-from drkit.cluster.kube.api import KubeApi
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task
 from drkit.common.values import Value
@@ -46,8 +45,6 @@ class VerifyCall:
     config: Config
     reporter: Reporter
     task: Task
-    api: KubeApi | None = None
-    """A cluster that may be used for a dry run."""
 
     def open(self) -> AbstractContextManager[ChecksumReader]:
         """Open the archive as a stream, which is checked against the checksum in the descriptor."""

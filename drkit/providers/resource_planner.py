@@ -113,7 +113,7 @@ def plan_resources(
 
 
 def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes: Mapping[str, str]) -> OwnFirewallPlan:
-    """Return which machines need drkit's own firewall, even if the target's ``allow_no_firewall`` turns it off.
+    """Return which machines need drkit's own firewall.
 
     Raises:
         ConfigurationError: as ``plan_resources``.
@@ -266,7 +266,7 @@ class _ResourcePlanner:
         machines = {machine.name: self._plan_machine(machine) for machine in self._machines}
         firewalls = [_parse_firewall(firewall) for firewall in self._recorded("firewalls")]
 
-        needing_firewall = [] if self._target.allow_no_firewall else self.unprotected_machines()
+        needing_firewall = self.unprotected_machines()
         if needing_firewall:
             own_firewall = firewall_rules.own_firewall(self._restore_id, self.public_ports())
             _log.info("planning firewall %s: %d public machines inherit none", own_firewall.name, len(needing_firewall))

@@ -37,11 +37,11 @@ from drkit.interfaces.source_discovery import start_discovery
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import with_readable_sources
 from drkit.restore.resolve_request import source_selectors
-from drkit.sources.kinds import KINDS, discover_named, find_kind
+from drkit.sources.kinds import discover_named, find_kind
 from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.executor import unrecorded_call
-from drkit.steps.found_data import FoundData
 from drkit.steps.plan_contents import PlannedChange
+from drkit.steps.survey import FoundData
 from drkit.vault.site import Site
 
 _NOT_SAVED = "cannot save the current state, so it was not changed"
@@ -49,20 +49,17 @@ _NOT_SAVED = "cannot save the current state, so it was not changed"
 
 def find_live_data(backups: Backups, plan: RestorePlan) -> dict[str, FoundData]:
     """Return what the live cluster has in the place of a plan's sources. Nothing is changed."""
+    from drkit.sources.volumes.live_storage import find_live_volumes  # noqa: PLC0415 - slow to import
+
     # The plan does not read a volume that has only a dumped database, but the data may have survived in it.
     requested = backups.select(plan.request, source_selectors(plan.request)).chosen
 
-    found: dict[str, FoundData] = {}
     with ExitStack() as stack:
         context = backups.context(with_readable_sources(plan, backups, requested), stack, restore_id="plan")
-        for kind in KINDS.values():
-            try:
-                find = partial(kind.restorer.find_live, context)
-                found |= context.sources.with_fallback(find, backups.warnings.append)
-            except SourceFailed as error:  # its exit code would mean that a part was restored
-                raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
-
-    return found
+        try:
+            return context.sources.with_fallback(partial(find_live_volumes, context), backups.warnings.append)
+        except SourceFailed as error:  # its exit code would mean that a part was restored
+            raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
 
 
 def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()) -> tuple[PlannedChange, ...]:
@@ -72,9 +69,7 @@ def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()
         done: the ids of the steps that earlier attempts have completed.
     """
     unfinished = {step.source for step in plan.steps if step.id not in done}
-    steps = [
-        step for step in plan.steps if step.source in unfinished and not step.is_only_for(plan.request.give_up, plan)
-    ]
+    steps = [step for step in plan.remaining_steps if step.source in unfinished]
 
     with ExitStack() as stack:
         context = backups.context(plan, stack, restore_id="plan")
@@ -104,12 +99,9 @@ def only_adding(context: RestoreContext) -> Iterator[None]:
 
     Each step refuses that too. But by then, other data would be restored, and new pods would wait at the gate.
     """
-    steps = context.plan.steps if context.shared(SavedState).is_required else ()
+    steps = context.plan.remaining_steps if context.shared(SavedState).is_required else ()
 
     for step in steps:
-        if step.is_only_for(context.request.give_up, context.plan):
-            continue
-
         # Its server may not run yet. The step itself waits and retries, and its failure holds back no other source.
         with suppress(SourceFailed):
             step.require_only_additions(unrecorded_call(step, context))
@@ -215,7 +207,7 @@ class LiveData:
         return [*found, *(UnavailableSource(name, error, self._site.config.default_data_vaults) for name in missing)]
 
     def _announce(self, context: RestoreContext, point: str, selectors: Sequence[str]) -> None:
-        if context.request.refill:  # until the adoption, drkit undo would write to the old cluster
+        if context.policies.fills_new_cluster:  # until the adoption, drkit undo would write to the old cluster
             context.reporter.note(f"what the new cluster has now is saved in point {point}")
             return
 
@@ -243,7 +235,7 @@ def _refuse_unsaved(context: RestoreContext, reason: str, failed: Sequence[str],
     """Return the refusal to go on. Its last hint gives up only what could not be saved."""
     refusal = PreflightFailed(f"{_NOT_SAVED}: {reason}", hint or "remove the cause, and repeat the command")
 
-    if context.request.refill:
+    if context.policies.fills_new_cluster:
         refusal.add_hint("repeat the command once the pods are ready")
         commands = [context.request.command]
     else:

@@ -37,7 +37,7 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     The file keeps the existing entries, such as those of jump hosts. Entries for a new machine's addresses are
     replaced, because an old node may have had the same address.
     """
-    target = config.live_target if history.plan.request.refill else get_target(config, history.plan.target)
+    target = config.live_target if history.plan.survey.refill else get_target(config, history.plan.target)
     old = config.cluster.ssh
     ssh = target_ssh_settings(target, old)
     port = ssh.port or host_keys.SSH_PORT

@@ -22,7 +22,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.config.model import Config
-from drkit.interfaces.restorer import TableRestorer
+from drkit.interfaces.restorer import Restorer, TableRestorer
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.mode import rebuilding_kinds
 from drkit.restore.open_backups import Backups, other_vault_warnings
@@ -35,6 +35,7 @@ from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.plan_findings import PlanCode, messages_of, with_code
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
+from drkit.steps.survey import NO_SURVEY, Survey
 from drkit.vault.points.selection import (
     SelectedSource,
 )
@@ -44,7 +45,7 @@ _log = logging.getLogger(__name__)
 _RECOVERY_CHOICE = "a continuously archived database loses the least with --at and a time just before the loss"
 
 
-def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
+def build_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
     """Return the plan for a resolved request and the catalog as it is.
 
     If gaps that the user has not accepted leave too little for a plan, the result has these gaps and no steps.
@@ -56,11 +57,11 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     """
     selector = SourceSelector(backups, request)
     try:
-        selection, plan, used = _select_and_plan(selector, request)
+        selection, plan, used = _select_and_plan(selector, request, survey)
     except DrkitError:
         if request.allow_data_loss or not selector.gaps:
             raise
-        return empty_plan(backups.config, request).with_findings(selector.gaps)
+        return empty_plan(backups.config, request, survey).with_findings(selector.gaps)
 
     findings = [
         *selector.gaps,
@@ -83,9 +84,9 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     return plan.replace(sources=planned_sources(used), findings=tuple(findings))
 
 
-def empty_plan(config: Config, request: RestoreRequest) -> RestorePlan:
+def empty_plan(config: Config, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
     """Return a plan without sources or steps."""
-    return RestorePlan(cluster=config.cluster.name, request=request)
+    return RestorePlan(cluster=config.cluster.name, request=request, survey=survey)
 
 
 def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
@@ -106,7 +107,7 @@ def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
 
 
 def _select_and_plan(
-    selector: SourceSelector, request: RestoreRequest
+    selector: SourceSelector, request: RestoreRequest, survey: Survey
 ) -> tuple[Selection, RestorePlan, Sequence[SelectedSource]]:
     """Plan with the best backups, and once more if that needs a vault which is no longer configured.
 
@@ -115,7 +116,7 @@ def _select_and_plan(
     """
     selection = selector.select()
     try:
-        plan, used = _plan_steps(selector.backups, request, selection)
+        plan, used = _plan_steps(selector.backups, request, survey, selection)
     except (ConfigurationError, PreflightFailed) as error:
         if not selector.note_unconfigured_vaults(_possible_causes(error, selection)):
             raise
@@ -124,7 +125,7 @@ def _select_and_plan(
             return selection, plan, used
 
     selection = selector.select_in_configured_vaults()
-    plan, used = _plan_steps(selector.backups, request, selection)
+    plan, used = _plan_steps(selector.backups, request, survey, selection)
     return selection, plan, used
 
 
@@ -137,7 +138,7 @@ def _possible_causes(error: ConfigurationError | PreflightFailed, selection: Sel
 
 
 def _plan_steps(
-    backups: Backups, request: RestoreRequest, selection: Selection
+    backups: Backups, request: RestoreRequest, survey: Survey, selection: Selection
 ) -> tuple[RestorePlan, Sequence[SelectedSource]]:
     """Return a plan with its steps, and the backups that it reads."""
     if request.operation is Operation.EXTRACT:
@@ -152,6 +153,7 @@ def _plan_steps(
     draft = PlanDraft(
         config=backups.config,
         request=request,
+        survey=survey,
         mode=selection.mode,
         sources=sources,
         points={name: choice.point.id for name, choice in available.items()},
@@ -163,10 +165,10 @@ def _plan_steps(
         draft.topology = backups.topology(sources)
         draft.cluster_backup = backups.descriptor(cluster_source.point)
 
-    if request.refill:
+    if survey.refill:
         draft.topology = backups.topology(sources)
         draft.cluster_backup = backups.descriptor(available[rebuilding_kinds()[RestoreMode.MANIFESTS]].point)
-        draft.warn(*request.refill.warnings)
+        draft.warn(*survey.refill.warnings)
 
     plan = complete_draft(draft)
     return plan, [available[name] for name in dict.fromkeys(draft.used_sources)]
@@ -190,15 +192,14 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
     for kind in KINDS.values():
         kind.restorer.narrow(draft)
 
-    selected_kinds = {draft.sources[name].kind for name in draft.selected}
-    for name, kind in KINDS.items():
-        if draft.mode.is_rebuild or name in selected_kinds:
-            kind.restorer.plan(draft)
+    if draft.mode is RestoreMode.DATABASES:
+        _plan_sources(draft)
+    else:
+        from drkit.restore import cluster_plan  # noqa: PLC0415 - slow to import
 
-    # A kind that was not selected may have work too, such as stopping the workloads that use the restored data.
-    if draft.mode is RestoreMode.PARTIAL:
-        for kind in KINDS.values():
-            kind.restorer.complete_partial(draft)
+        cluster_plan.plan_before_sources(draft)
+        _plan_sources(draft)
+        cluster_plan.plan_after_sources(draft)
 
     steps = order_steps(draft)
     _require_runnable(draft, steps)
@@ -210,6 +211,7 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
     return RestorePlan(
         cluster=draft.config.cluster.name,
         request=draft.request,
+        survey=draft.survey,
         mode=draft.mode,
         steps=steps,
         background=tuple(step.id for step in draft.steps[RestorePhase.BACKGROUND_DATA]),
@@ -221,6 +223,20 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
         skipped=tuple(draft.skipped),
         findings=tuple(draft.findings),
     )
+
+
+def _plan_sources(draft: PlanDraft) -> None:
+    selected_kinds = {draft.sources[name].kind for name in draft.selected}
+    for name, kind in KINDS.items():
+        if draft.mode.is_rebuild or name in selected_kinds:
+            kind.restorer.plan(draft)
+
+
+def import_steps() -> list[Restorer]:
+    """Import every step that a plan can have, so that a journal can be read. Reading ``restorer`` does the import."""
+    from drkit.restore import cluster_plan  # noqa: F401, PLC0415 - slow to import
+
+    return [kind.restorer for kind in KINDS.values()]
 
 
 def _require_runnable(draft: PlanDraft, steps: Sequence[Step]) -> None:

@@ -28,6 +28,7 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode, with_code
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
+from drkit.steps.survey import NO_SURVEY, Survey
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
@@ -62,40 +63,40 @@ def prepare(site: Site, request: RestoreRequest, operation: Operation, reporter:
     return Preparation(backups, request, build_first_plan(backups, request))
 
 
-def build_first_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
+def build_first_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
     """Return the plan that a resolved request starts with. It may be provisional."""
     if request.policies.searches_for_deleted:  # an undo looks for the last backup that has the named items
-        return plan_with_recovery(backups, choose_points(backups, request))
+        return plan_with_recovery(backups, *choose_points(backups, request))
 
-    plan = plan_with_recovery(backups, request)
+    plan = plan_with_recovery(backups, request, survey)
 
     # An extraction notices a missing path by itself, and a check would read all names in the volume a second time.
     # A refill has taken its items from the backup.
     extracts_paths = request.operation is Operation.EXTRACT and request.paths
-    if not (extracts_paths or request.refill):
+    if not (extracts_paths or survey.refill):
         require_items(backups, request)
 
     return plan
 
 
-def plan_with_recovery(backups: Backups, request: RestoreRequest) -> RestorePlan:
+def plan_with_recovery(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
     """Return the final plan, or a provisional one if a database must first be recovered from its WAL."""
-    only_recovery = with_recovery(empty_plan(backups.config, request), backups.config)
+    only_recovery = with_recovery(empty_plan(backups.config, request, survey), backups.config)
     needs_recovery = bool(only_recovery.steps)
     if not needs_recovery:
-        return plan_restore(backups, request)
+        return plan_restore(backups, request, survey)
     if not request.policies.keeps_journal:  # a table or an extraction overwrites nothing, so it needs no confirmation
         return only_recovery
 
     # A plan from the dumps lets the restore refuse or prompt before a long recovery.
     try:
-        return with_recovery(plan_restore(backups, request), backups.config)
+        return with_recovery(plan_restore(backups, request, survey), backups.config)
     except NoSuchPoint:
         _log.info("planning only the recovery: no point has the requested source, but the WAL may")
         return only_recovery
 
 
-def plan_restore(backups: Backups, request: RestoreRequest) -> RestorePlan:
+def plan_restore(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
     """Return the plan for the backups as they are, unless it has a gap that the user has not accepted.
 
     The refusal names all losses, because ``--allow-data-loss`` would accept all of them.
@@ -104,7 +105,7 @@ def plan_restore(backups: Backups, request: RestoreRequest) -> RestorePlan:
         ConfigurationError: a backup is in a vault that is no longer configured.
         PreflightFailed: the plan has another gap.
     """
-    plan = build_plan(backups, request)
+    plan = build_plan(backups, request, survey)
     gaps = with_code(plan.findings, PlanCode.GAP)
     if not gaps or request.allow_data_loss:
         return plan
@@ -127,6 +128,6 @@ def recovering(preparation: Preparation) -> Iterator[RestorePlan]:
         stack.callback(remove_unused_recoveries)
         if plan.is_provisional:
             backups.recover(backups.context(plan, stack))
-            plan = plan_restore(backups, plan.request)
+            plan = plan_restore(backups, plan.request, plan.survey)
 
         yield plan

@@ -14,10 +14,15 @@ Ids sort by time. ``cluster.restored_by`` in ``drkit.yaml`` is the id of the las
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 from drkit.config.model import Config
 from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summaries, read_summary
+
+if TYPE_CHECKING:
+    from drkit.steps.restore_journal import RestoreHistory
 
 
 def read_previous(config: Config, target: str = "", *, strict: bool = False) -> list[RestoreSummary]:
@@ -31,6 +36,19 @@ def read_previous(config: Config, target: str = "", *, strict: bool = False) -> 
         read_summary(paths[0])
 
     return [summary for summary in read_summaries(paths) if summary.plan.cluster == config.cluster.name]
+
+
+def read_restore(path: Path) -> RestoreHistory:
+    """Return a journal with its steps and their results. Use a summary unless you continue or report that restore.
+
+    Raises:
+        PreflightFailed: an incompatible version of drkit wrote it.
+    """
+    from drkit.restore.planner import import_steps  # noqa: PLC0415 - slow to import
+    from drkit.steps.restore_journal import read_history  # noqa: PLC0415
+
+    import_steps()
+    return read_history(path)
 
 
 def find_resumable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:

@@ -25,7 +25,6 @@ from drkit.restore.previous_runs import read_previous
 from drkit.restore.resolve_request import backups_of_source, read_contents
 from drkit.sources.kinds import KINDS, find_kind
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restore_journal import AttemptEntry, StatusEntry, read_history
 from drkit.vault.points.model import Point, regular_points
 from drkit.vault.points.selection import is_selected
 
@@ -75,7 +74,7 @@ def find_recreation(backups: Backups, request: RestoreRequest) -> Recreation | N
     ]
     earliest = min(losses, key=lambda recreation: recreation.created, default=None)
 
-    unaffected = sorted(_namespace_selectors(request).keys() - {loss.namespace for loss in losses})
+    unaffected = sorted(_namespace_selectors(request.only).keys() - {loss.namespace for loss in losses})
     if earliest and unaffected:
         raise UsageError(
             f"{earliest} was lost and created again, so it needs an earlier backup than {', '.join(unaffected)}",
@@ -107,7 +106,7 @@ def is_open_loss(recreation: Recreation, points: Sequence[Point], restored_by: s
 
 
 def _recreated_namespaces(backups: Backups, request: RestoreRequest) -> Iterator[Recreation]:
-    selectors = _namespace_selectors(request)
+    selectors = _namespace_selectors(request.only)
     if not selectors:
         return
 
@@ -119,9 +118,9 @@ def _recreated_namespaces(backups: Backups, request: RestoreRequest) -> Iterator
             yield Recreation(namespace=name, created=created)
 
 
-def _namespace_selectors(request: RestoreRequest) -> dict[str, str]:
+def _namespace_selectors(selectors: Sequence[str]) -> dict[str, str]:
     """Return the selector of each namespace whose objects are selected in full, by the namespace's name."""
-    names = {selector: find_kind(selector).restorer.entire_namespace(selector) for selector in request.only}
+    names = {selector: find_kind(selector).restorer.entire_namespace(selector) for selector in selectors}
     return {name: selector for selector, name in names.items() if name}
 
 
@@ -170,19 +169,15 @@ def _list_live(backups: Backups, path: str) -> list[Object]:
 def _is_undone(backups: Backups, recreation: Recreation) -> bool:
     """Return whether a restore from this machine has created the object, or has filled it since."""
     for summary in read_previous(backups.config, LIVE_TARGET):
-        if not summary.succeeded:
+        if not (summary.succeeded and summary.last_active):
             continue
-
-        history = read_history(summary.path)
-        last_attempt = history.entries_of(AttemptEntry)[-1]
-        ended = last_attempt.at + timedelta(seconds=history.entries_of(StatusEntry)[-1].since)
-        if ended < recreation.created:
+        if summary.last_active < recreation.created:
             return False
 
-        plan = history.plan
+        plan = summary.plan
         is_in_place = not (plan.request.new_name or plan.request.namespaces or plan.request.paths)
         has_data = any(planned.source.startswith(recreation.prefixes) for planned in plan.sources)
-        is_filled = has_data if recreation.cluster else recreation.namespace in _namespace_selectors(plan.request)
+        is_filled = has_data if recreation.cluster else recreation.namespace in _namespace_selectors(plan.request.only)
         if is_in_place and is_filled:
             return True
 

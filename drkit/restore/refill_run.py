@@ -32,9 +32,11 @@ from drkit.restore.request_checks import check_given_up, check_options
 from drkit.restore.resolve_request import resolve_request
 from drkit.restore.undo_run import UndoPreview, run_undo
 from drkit.sources.kinds import KINDS, kind_of
+from drkit.sources.objects.refill.survey import survey_objects
 from drkit.steps.plan_findings import PlanCode
 from drkit.steps.refill import Refill
 from drkit.steps.request import RestoreMode, RestoreRequest
+from drkit.steps.survey import Survey
 from drkit.vault.points.selection import SelectedSource
 from drkit.vault.site import Site
 
@@ -106,9 +108,9 @@ def resume_refill(
     """Continue the last interrupted refill, with the decisions of its survey."""
     request = request.as_refill()
     interrupted, plan = run.find_interrupted(site.config, request)
-    assert plan.request.refill is not None  # noqa: S101 - no other restore has this target
+    assert plan.survey.refill is not None  # noqa: S101 - no other restore has this target
 
-    refill = plan.request.refill.replace(kubeconfig=kubeconfig.absolute())
+    refill = plan.survey.refill.replace(kubeconfig=kubeconfig.absolute())
     rebuilt_cluster.require_same_cluster(refill, interrupted.restore_id)
 
     backups = run.reopen_backups(site, request, interrupted, plan, reporter)
@@ -137,8 +139,8 @@ def _surveying(site: Site, request: RestoreRequest, kubeconfig: Path, reporter: 
         with reporter.task("comparing the new cluster with the backup"):
             refill = _survey(backups, request, refill, chosen)
 
-        request = request.replace(only=_with_namespaces_of_objects(request.only, refill), refill=refill)
-        preparation = Preparation(backups, request, build_first_plan(backups, request))
+        request = request.replace(only=_with_namespaces_of_objects(request.only, refill))
+        preparation = Preparation(backups, request, build_first_plan(backups, request, Survey(refill=refill)))
         yield _Surveyed(live_site=live_site, preparation=preparation, refill=refill, topology=topology)
 
 
@@ -172,11 +174,12 @@ def _with_namespaces_of_objects(selectors: tuple[str, ...], refill: Refill) -> t
 
 def _survey(backups: Backups, request: RestoreRequest, refill: Refill, chosen: list[SelectedSource]) -> Refill:
     """Show each kind a plan that loads all data. It may also read the sources that this plan does not use."""
-    plan = plan_restore(backups, request.replace(refill=refill))
+    plan = plan_restore(backups, request, Survey(refill=refill))
     plan = with_readable_sources(plan, backups, chosen)
 
     with ExitStack() as stack:
         context = backups.context(plan, stack, restore_id="plan")
+        refill = survey_objects(context, refill)
         for kind in KINDS.values():
             refill = kind.restorer.survey(context, refill)
 

@@ -23,7 +23,7 @@ def pending_adoption(plan: RestorePlan, history: RestoreHistory) -> tuple[Findin
 
     The result is empty if the restore replaces no cluster, as in a rehearsal.
     """
-    if not (plan.takes_over or plan.request.refill):
+    if not (plan.takes_over or plan.policies.fills_new_cluster):
         return ()
 
     # A database that the restore has gone on without is empty. If it was to come from the archived WAL, no recovery

@@ -21,7 +21,7 @@ from drkit.steps.base import RestorePlan, Step, StepCategory, sort_steps
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry
-from drkit.steps.restore_summaries import RunStatus
+from drkit.steps.restore_summaries import RunStatus, first_old_records
 from drkit.steps.results import OldDnsRecord, StepMessage, UnrestoredItem
 from drkit.vault.points.archive_names import slug
 
@@ -212,7 +212,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         reissue=_texts(history, "reissue"),
         adoption=pending_adoption(plan, history) if finished else (),
         manual_tasks=tuple(manual_tasks(plan, history)) if finished else (),
-        old_records=old_records_of(history),
+        old_records=first_old_records(message.value for message in history.entries_of(StepMessage)),
         steps=tuple(run.replace(critical=run.id in critical.steps) for run in done),
         aborted=tuple(run for run in runs if not run.completed),
         critical_path=critical,
@@ -291,16 +291,6 @@ def _step_runs(plan: RestorePlan, attempt: AttemptReport, entries: Sequence[Stat
 def _texts(history: RestoreHistory, message_type: str) -> tuple[str, ...]:
     messages = history.entries_of(StepMessage)
     return tuple(dict.fromkeys(str(message.value) for message in messages if message.message_type == message_type))
-
-
-def old_records_of(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
-    """Return the first record per name and type, because a retried step sees its own change."""
-    records: dict[tuple[str, str], OldDnsRecord] = {}
-    for message in history.entries_of(StepMessage):
-        record = message.value
-        if isinstance(record, OldDnsRecord):
-            records.setdefault((record.name, record.type), record)
-    return tuple(records.values())
 
 
 def _as_run(steps: Sequence[Step], runs: Sequence[StepReport]) -> list[Step]:

@@ -49,9 +49,6 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
     if request.volumes not in {"", FROM_BACKUP, KEEP_EXISTING}:
         raise UsageError(f"--volumes {request.volumes}: expected backup or existing")
 
-    if request.open_network and not request.namespaces:
-        raise UsageError("--open-network needs --namespace OLD=NEW")
-
     if request.old_is_dead and request.switch_off:
         raise UsageError("--old-is-dead and --switch-off cannot be combined")
     if not request.policies.succeeds_old_cluster and (request.volumes or request.replace_servers):

@@ -21,7 +21,7 @@ from drkit.restore.fencing import Fence, check_takeover
 from drkit.restore.live_changes import LiveData, list_changes, only_adding
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.prepare import Preparation, plan_restore, prepare
-from drkit.restore.previous_runs import find_resumable, read_previous
+from drkit.restore.previous_runs import find_resumable, read_previous, read_restore
 from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.request_checks import check_given_up, check_request
 from drkit.restore.undo_run import settle_alarms
@@ -30,7 +30,6 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode
 from drkit.steps.policies import ExistingData, Operation
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restore_journal import read_history
 from drkit.steps.restore_summaries import RestoreSummary
 from drkit.vault.site import Site
 
@@ -56,7 +55,7 @@ def run_prepared(preparation: Preparation, confirm: Confirm) -> RestoreReport:
     with start_attempt(backups, plan.target) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            plan = plan_restore(backups, plan.request)
+            plan = plan_restore(backups, plan.request, plan.survey)
             _approve(backups, plan, confirm)
 
         return attempt.execute(plan, only_adding)
@@ -77,7 +76,7 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
             attempt.recover(plan)
             # --resume --allow-data-loss accepts the failures of earlier attempts. Those ran only the recovery, so the
             # option must not cover the steps that follow.
-            plan = plan_restore(backups, plan.request.replace(accept_failures=False))
+            plan = plan_restore(backups, plan.request.replace(accept_failures=False), plan.survey)
             _approve(backups, plan, confirm)
 
         if not plan.policies.swaps_live_data:
@@ -145,16 +144,11 @@ def find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSu
             f"no restore to {request.target} was interrupted on this machine", "start one without --resume"
         )
     _log.info("continuing restore %s: it is the newest unfinished one to %s", summary.restore_id, request.target)
-    plan = read_history(summary.path).plan
+    plan = read_restore(summary.path).plan
 
     sources = [planned.source for planned in plan.sources]
     given_up = tuple(name for text in request.give_up for name in expand_selector(text, sources))
     request = request.replace(give_up=given_up)
-
-    # --resume --allow-data-loss normally turns the plan's --strict off, to get past what that has refused. If only the
-    # recovery has run, --strict has refused nothing yet, so it stays on.
-    if plan.is_provisional and plan.request.strict:
-        request = request.replace(strict=True)
 
     return summary, plan.replace(request=plan.request.resumed_with(request))
 
@@ -166,7 +160,7 @@ def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
 
 def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
     """Ask before overwriting data, and before the options in ``given`` end the old cluster. Declining raises."""
-    if plan.request.refill:
+    if plan.policies.fills_new_cluster:
         confirm("this continues the restore into the rebuilt cluster, which overwrites its current data")
     elif plan.policies.swaps_live_data and not plan.request.no_save:
         confirm(f"this continues the undo of {', '.join(plan.request.only)}, which overwrites the current data")

@@ -17,11 +17,10 @@ from drkit.providers import factory, naming
 from drkit.providers.base import Provider, ResourceResult
 from drkit.restore.fencing import Fence
 from drkit.restore.previous_runs import find_destroyable, read_previous
-from drkit.restore.report import old_records_of
 from drkit.restore.request_checks import get_target
 from drkit.restore.update_dns import UpdateDns, revert_records
 from drkit.sources.kinds import kind_of
-from drkit.steps.restore_journal import read_history, record_status
+from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
 from drkit.steps.target_lock import lock_target
 from drkit.vault.points.model import Point
@@ -79,7 +78,7 @@ def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tupl
         record_status(summary, RunStatus.DESTROYED)
 
     # DNS comes first: the provider gives the addresses of deleted machines to other customers.
-    changes = old_records_of(read_history(summary.path)) if summary and config.dns else ()
+    changes = summary.old_records if summary and config.dns else ()
     resources = (*revert_records(config, changes), *provider.destroy(restore_id))
     if summary:
         record_status(summary, RunStatus.REMOVED)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import zip_longest
 
 from drkit.common.clock import format_timestamp
@@ -29,6 +29,7 @@ from drkit.restore.open_backups import Backups
 from drkit.restore.resolve_request import backups_of_source, read_contents, require_items, sources_with_items
 from drkit.sources.kinds import expected_sources
 from drkit.steps.request import LATEST, RestoreRequest
+from drkit.steps.survey import Survey
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import SelectedSource, is_removed, is_selected
 
@@ -37,31 +38,35 @@ _log = logging.getLogger(__name__)
 _MAX_LISTED = 5
 
 
-def choose_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
-    """Return a resolved request with the points that have what it names."""
+def choose_points(backups: Backups, request: RestoreRequest) -> tuple[RestoreRequest, Survey]:
+    """Return a resolved request with the points that have what it names, and what the search has found."""
     with backups.reporter.task("search", step="searching the backups"):
         if request.point != LATEST:
-            return _with_named_point(backups, request)
-        return _with_newest_points(backups, _before_recreation(backups, request))
+            is_revert = backups.catalog.find(request.point).summary.before_undo
+            return _with_named_point(backups, request), Survey(is_revert=is_revert)
+
+        before_loss = _time_before_recreation(backups, request)
+        request = request.replace(at=before_loss or request.at)
+        return _with_newest_points(backups, request), Survey(is_before_loss=before_loss is not None)
 
 
-def _before_recreation(backups: Backups, request: RestoreRequest) -> RestoreRequest:
-    """Give a request without a time the last moment before its namespace or Cluster was created again, if it was."""
+def _time_before_recreation(backups: Backups, request: RestoreRequest) -> datetime | None:
+    """Return the last moment before a namespace or Cluster was created again, unless the user has chosen a time."""
     is_in_cluster = backups.config.cluster.is_configured and not request.paths
     if request.at or request.take or not is_in_cluster:
-        return request
+        return None
 
     from drkit.restore.recreated_objects import find_recreation  # noqa: PLC0415 - slow to import
 
     recreation = find_recreation(backups, request)
     if recreation is None:
-        return request
+        return None
 
     backups.warnings.append(
         f"{recreation} was created again at {format_timestamp(recreation.created)}, so this is the last state before"
         " its loss; --at chooses another"
     )
-    return request.replace(at=recreation.created - timedelta(microseconds=1), is_before_loss=True)
+    return recreation.created - timedelta(microseconds=1)
 
 
 def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
@@ -161,7 +166,7 @@ def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreReque
         if not request.paths:  # a file may be missing from the point, and the revert then deletes it
             require_items(backups, request)
         only = _without_unused_prefixes(request.only, stored)
-        return request.replace(only=only or request.only, is_revert=True)
+        return request.replace(only=only or request.only)
 
     require_items(backups, request)
 

@@ -102,7 +102,7 @@ def run_undo(site: Site, preparation: Preparation, approve: Callable[[UndoPrevie
     with start_attempt(backups, plan.target) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            plan = plan_restore(backups, plan.request)
+            plan = plan_restore(backups, plan.request, plan.survey)
 
         # The cluster may have changed during the prompt or the recovery.
         preview = _preview(backups, plan)
@@ -123,7 +123,7 @@ def settle_alarms(site: Site, backups: Backups, plan: RestorePlan, changes: Sequ
     """End the alarms about the loss that a verified undo has repaired, and prevent those about the undo itself."""
     if plan.request.new_name:  # the live data has stayed as it was
         return
-    if plan.request.refill:  # its record in the cluster explains the new servers, as after a rebuild
+    if plan.policies.fills_new_cluster:  # its record in the cluster explains the new servers, as after a rebuild
         return
 
     sources = {planned.source for planned in plan.sources}
@@ -131,7 +131,7 @@ def settle_alarms(site: Site, backups: Backups, plan: RestorePlan, changes: Sequ
 
     try:
         for archive in continuous_archives(site, backups.reporter):
-            archive.settle_undo(sources, into_new_servers=creates_server or plan.request.is_before_loss)
+            archive.settle_undo(sources, into_new_servers=creates_server or plan.survey.is_before_loss)
     except DrkitError as error:
         backups.reporter.warn(f"{error.message}; if drkit status reports a changed history, run drkit accept")
 
@@ -192,16 +192,16 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
         selector = error.selector
 
     request = request.replace(only=(selector, *request.only))
-    return _compare_with_live(Preparation(backups, request, build_first_plan(backups, request)))
+    return _compare_with_live(Preparation(backups, request, build_first_plan(backups, request, plan.survey)))
 
 
 def _with_live_data(backups: Backups, plan: RestorePlan) -> RestorePlan:
     """Plan again with what the live cluster has. A refill has made a survey of its own."""
-    if plan.mode is not RestoreMode.PARTIAL or plan.request.refill:
+    if plan.mode is not RestoreMode.PARTIAL or plan.survey.refill:
         return plan
 
     found = find_live_data(backups, plan)
-    return plan_with_recovery(backups, plan.request.replace(found=found)) if found else plan
+    return plan_with_recovery(backups, plan.request, plan.survey.replace(data=found)) if found else plan
 
 
 def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
@@ -226,7 +226,7 @@ def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str
 
     If that undo was interrupted, the live data may be half overwritten. Only its point then has the state from before.
     """
-    if plan.request.refill:  # what an interrupted one has saved is the empty cluster
+    if plan.policies.fills_new_cluster:  # what an interrupted one has saved is the empty cluster
         return
 
     interrupted_since = _start_of_interrupted_undos(backups, plan.target)

@@ -21,6 +21,7 @@ from drkit.config.sections import WAL, CnpgDatabase, Database, DsnDatabase, sour
 from drkit.interfaces.source_discovery import DiscoveryCall, start_discovery
 from drkit.service.schedule.install_service import can_run_scheduler
 from drkit.setup.complete_config import Ask
+from drkit.sources.kinds import discover_kind
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource
 from drkit.sources.postgres.kind import Databases
 from drkit.sources.postgres.pod_databases import PodDatabaseSource
@@ -57,7 +58,7 @@ def _find_undecided(discovery: DiscoveryCall) -> list[Database]:
     config = discovery.config
     entries: list[Database] = [entry for entry in config.databases if isinstance(entry, DsnDatabase)]
 
-    for source in Databases().discover(discovery):
+    for source in discover_kind(Databases(), discovery):
         if isinstance(source, CnpgDatabaseSource):
             entries.append(CnpgDatabase(cnpg=str(source.cluster), optional=True))
         elif isinstance(source, PodDatabaseSource):

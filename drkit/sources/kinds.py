@@ -106,10 +106,21 @@ def discover_named(call: DiscoveryCall, names: Collection[str]) -> list[Source]:
     return [source for kind in kinds for source in _discover(kind, call) if source.name in names]
 
 
+def discover_kind(kind: SourceKind[Any], call: DiscoveryCall) -> list[Source]:
+    """Return the sources of one kind: those that the inventory has found in the cluster, and then its own."""
+    own = kind.discover(call)
+    if call.api is None:
+        return list(own)
+
+    from drkit.sources.volumes.discover import sources_in_cluster  # noqa: PLC0415 - slow to import
+
+    return [*sources_in_cluster(kind.name, call, call.api), *own]
+
+
 def _discover(kind: SourceKind[Any], call: DiscoveryCall) -> Sequence[Source]:
     """Ask one kind. If it fails or hangs, return a source that reports the error, so that the other kinds go on."""
     try:
-        return run_isolated(Watchdog(call.config.stall_timeout), partial(kind.discover, call))
+        return run_isolated(Watchdog(call.config.stall_timeout), partial(discover_kind, kind, call))
     except SourceFailed as error:  # includes Stalled, for a kind that hangs
         vaults = call.config.vaults_for_group(kind.traits.group) or tuple(call.config.vaults)
         return [UnavailableSource(kind.name, error, vaults[:1])]  # one vault is enough to record the failure

@@ -39,6 +39,7 @@ from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.results import (
     GivenUp,
+    JournalValue,
     OldDnsRecord,
     RecoveredPoints,
     Reminder,
@@ -48,6 +49,7 @@ from drkit.steps.results import (
     dump_with_class,
     load_with_class,
 )
+from drkit.steps.survey import NO_SURVEY, Survey
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
@@ -80,7 +82,7 @@ class ConcurrencyLimit:
     steps: int
 
 
-class Step(Value):
+class Step(JournalValue):
     """One step of a restore. Its fields are its arguments; they appear in plans, so they must not contain secrets."""
 
     action: ClassVar[str]
@@ -242,6 +244,7 @@ class RestorePlan(Value):
     cluster: str
     """The name of the backed-up cluster. Two setups on one machine may give their targets the same name."""
     request: RestoreRequest
+    survey: Survey = NO_SURVEY
     mode: RestoreMode = RestoreMode.DATABASES
     steps: tuple[Annotated[Step, PlainValidator(load_with_class), PlainSerializer(_dump_step)], ...] = ()
     """``needs`` and ``awaits`` determine when a step runs. Among steps that share a limit, this order does."""
@@ -313,8 +316,8 @@ class RestorePlan(Value):
     @property
     def command(self) -> str:
         """The start of a command that restores to the same target."""
-        if self.request.refill:
-            return shlex.join(["drkit", "restore", "--kubeconfig", str(self.request.refill.kubeconfig)])
+        if self.survey.refill:
+            return shlex.join(["drkit", "restore", "--kubeconfig", str(self.survey.refill.kubeconfig)])
         return f"drkit restore --to {self.target}"
 
     @property
@@ -325,6 +328,23 @@ class RestorePlan(Value):
     def takes_over(self) -> bool:
         """Whether the new cluster replaces the one that was backed up."""
         return self.mode.is_rebuild and self.policies.succeeds_old_cluster
+
+    @property
+    def is_new_cluster(self) -> bool:
+        """Whether the data goes into a cluster that has never had it: drkit or the user has just built it."""
+        return self.mode.is_rebuild or self.policies.fills_new_cluster
+
+    @property
+    def deletes_added(self) -> bool:
+        """Whether what was added since the backup is deleted. drkit deletes only what it has saved."""
+        request = self.request
+        is_entire_source = not request.paths or self.survey.is_revert
+        return self.policies.swaps_live_data and is_entire_source and not (request.keep_added or request.no_save)
+
+    @property
+    def remaining_steps(self) -> list[Step]:
+        """The steps, without those that serve only the sources which the user has given up."""
+        return [step for step in self.steps if not step.is_only_for(self.request.give_up, self)]
 
     @property
     def accepts_further_loss(self) -> bool:
@@ -390,6 +410,10 @@ class RestoreContext:
     @property
     def request(self) -> RestoreRequest:
         return self.plan.request
+
+    @property
+    def survey(self) -> Survey:
+        return self.plan.survey
 
     @property
     def policies(self) -> Policies:

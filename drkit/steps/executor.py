@@ -64,8 +64,7 @@ def ready_steps(steps: Iterable[Step], done: Collection[str], running: Collectio
 
 def step_classes(plan: RestorePlan) -> list[type[Step]]:
     """Return the classes whose checks a plan needs, in the order of these checks."""
-    steps = [step for step in plan.steps if not step.is_only_for(plan.request.give_up, plan)]
-    steps.sort(key=lambda step: list(StepCategory).index(step.category))
+    steps = sorted(plan.remaining_steps, key=lambda step: list(StepCategory).index(step.category))
     return list(dict.fromkeys(map(type, steps)))
 
 

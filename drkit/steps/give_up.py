@@ -114,12 +114,12 @@ def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
     request = call.context.request
 
     # With --switch-off, the old cluster still has the data, and would be powered off next.
-    if isinstance(error, PrerequisiteRefused) and not (request.strict or request.powers_off_after_loading):
+    if isinstance(error, PrerequisiteRefused) and not request.powers_off_after_loading:
         return True
 
     if isinstance(error, _SHARED_FAILURES):
         return False
-    if request.policies.gives_up_failures and not request.strict:
+    if request.policies.gives_up_failures:
         return True
 
     return request.accept_failures and was_tried

@@ -19,6 +19,7 @@ from drkit.steps.plan_contents import PendingData, PlannedMachine
 from drkit.steps.plan_findings import PlanCode
 from drkit.steps.policies import Policies
 from drkit.steps.request import RestoreMode, RestoreRequest
+from drkit.steps.survey import NO_SURVEY, Survey
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 
 T = TypeVar("T")
@@ -77,6 +78,7 @@ class PlanDraft:
 
     config: Config
     request: RestoreRequest
+    survey: Survey = NO_SURVEY
     mode: RestoreMode
     sources: Mapping[str, SourceEntry]
     """The available sources by name, including those that were not requested."""
@@ -144,6 +146,12 @@ class PlanDraft:
         if step.source:
             self.used_sources.append(step.source)
         return step.id
+
+    def postpone(self, step_class: type[Step], phase: RestorePhase, *, until: RestorePhase) -> None:
+        """Move the steps of one class, which another restorer has added, to a later phase."""
+        moved = [step for step in self.steps[phase] if isinstance(step, step_class)]
+        self.steps[phase] = [step for step in self.steps[phase] if step not in moved]
+        self.steps[until][:0] = moved
 
     def withdraw(self, names: Iterable[str]) -> None:
         """Plan as if these sources had no backup. Only ``Restorer.narrow`` may do that."""

@@ -46,6 +46,10 @@ class Policies:
     """What the newest backup does not have is taken from the last one that has it."""
     creates_unused_roles: bool = True
     """A CloudNativePG cluster gets all roles of the backup, not only those that the restored databases need."""
+    fills_new_cluster: bool = False
+    """The running cluster has just been built. It has no traffic yet, and its servers may never have started."""
+    follows_git: bool = False
+    """What Git and the installer have deployed stays as it is. The backup adds only the other objects."""
     keeps_journal: bool = True
     """The run locks its target, can be resumed, and leaves a report."""
 
@@ -69,7 +73,7 @@ def decide_policies(operation: Operation, *, expires: bool) -> Policies:
         case Operation.UNDO:
             return Policies(existing_data=ExistingData.SWAP, searches_for_deleted=True, creates_unused_roles=False)
         case Operation.REFILL:
-            return Policies(existing_data=ExistingData.SWAP)
+            return Policies(existing_data=ExistingData.SWAP, fills_new_cluster=True, follows_git=True)
         case Operation.TABLE:
             return Policies(keeps_journal=False)
         case Operation.EXTRACT:

@@ -1,7 +1,7 @@
 """What a *refill* knows about its cluster. It restores into a new cluster that the user's own tools have built.
 
 Its decisions depend on what that cluster has before the first step. So they are made once, in a *survey*, and the
-request carries them to the journal. ``--resume`` then cannot take the restored data for the cluster's own.
+plan carries them to the journal. ``--resume`` then cannot take the restored data for the cluster's own.
 """
 
 from __future__ import annotations

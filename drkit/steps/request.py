@@ -17,9 +17,8 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Timestamp, Value
 from drkit.config.model import Config
 from drkit.config.sections import Target
-from drkit.steps.found_data import FoundData
 from drkit.steps.policies import Operation, Policies, decide_policies
-from drkit.steps.refill import REFILL_TARGET, Refill
+from drkit.steps.refill import REFILL_TARGET
 
 LATEST = "latest"
 FROM_BACKUP = "backup"
@@ -45,7 +44,7 @@ class RestoreMode(StrEnum):
 
 
 class RestoreRequest(Value):
-    """The options of a restore. The plan carries this value to the steps, the journal and the report.
+    """What the user has asked for. The plan carries it to the steps and the report, with the ``Survey`` of the facts.
 
     Without ``replace_servers``, ``switch_off`` or ``old_is_dead``, a restore refuses to start unless the old cluster is
     shown to be dead. ``drkit.restore.fencing`` has the decisions that depend on these three.
@@ -85,8 +84,6 @@ class RestoreRequest(Value):
     """None leaves the choice to the planner. ``RestorePlan.mode`` has the result."""
     namespaces: tuple[tuple[str, str], ...] = ()
     """Pairs of old and new namespace names."""
-    open_network: bool = False
-    """The copy of a namespace in a running cluster is not isolated."""
     expires: Timestamp | None = None
     """When a rehearsal is due for removal. Setting it makes a restore a rehearsal."""
     temporary: bool = False
@@ -97,8 +94,6 @@ class RestoreRequest(Value):
     """Go on without the data that an earlier attempt failed to restore: ``--resume --allow-data-loss``."""
     give_up: tuple[str, ...] = ()
     """The sources to go on without. Unlike with ``only``, their pods do not start."""
-    strict: bool = False
-    """Fail if a database server or the API server refuses any part of a source."""
     table: str = ""
     """The one table to restore, as in SQL. It comes from a selector such as ``database/shop:public.orders``."""
     where: str = ""
@@ -109,37 +104,12 @@ class RestoreRequest(Value):
     """What is overwritten in a running cluster is not saved."""
     keep_added: bool = False
     """An undo keeps the files and objects that were added since the backup."""
-    is_revert: bool = False
-    """An undo returns to what an earlier one has saved, so it also deletes what was added below the named paths."""
-    is_before_loss: bool = False
-    """``at`` is not the user's: it is when a lost namespace or Cluster was created again. The WAL may end earlier."""
-
     command: str = ""
     """An undo or a refill as the user has typed it, for the hints that repeat it."""
-    found: dict[str, FoundData] = {}
-    """What an undo has found in the live cluster, by source."""
-    refill: Refill | None = None
-    """The cluster that the user's own tools have rebuilt, once a refill has looked at it."""
 
     @property
     def policies(self) -> Policies:
         return decide_policies(self.operation, expires=self.expires is not None)
-
-    @property
-    def deletes_added(self) -> bool:
-        """Whether what was added since the backup is deleted. drkit deletes only what it has saved."""
-        is_entire_source = not self.paths or self.is_revert
-        return self.policies.swaps_live_data and is_entire_source and not (self.keep_added or self.no_save)
-
-    @property
-    def kept_sources(self) -> set[str]:
-        """The sources that are not loaded, because their data has survived, or the user prefers what a refill finds."""
-        if self.refill and self.volumes == KEEP_EXISTING:
-            return set(self.refill.used_data)
-        return {source for source, found in self.found.items() if found.kept}
-
-    def found_for(self, source: str) -> FoundData:
-        return self.found.get(source, FoundData())
 
     def as_typed(self, *start: str) -> RestoreRequest:
         """Return the request with its ``command``. Call this before names are resolved and points are chosen."""
@@ -204,7 +174,6 @@ class RestoreRequest(Value):
             old_is_dead=self.old_is_dead or later.old_is_dead,
             manual_dns=self.manual_dns or later.manual_dns,
             switch_off=self.switch_off or later.switch_off,
-            strict=later.strict or (self.strict and not later.allow_data_loss),
             allow_data_loss=self.allow_data_loss or later.allow_data_loss,
             no_save=self.no_save or later.no_save,
             give_up=(*self.give_up, *later.give_up),

@@ -134,7 +134,7 @@ def _mask_messages(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def read_history(path: Path) -> RestoreHistory:
-    """Return the contents of a journal.
+    """Return the contents of a journal whose steps this process has imported. Others use ``read_restore``.
 
     Raises:
         PreflightFailed: an incompatible version of drkit wrote it.

@@ -7,10 +7,10 @@ writes, and their fields must keep their names there.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import StrEnum, auto
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,9 @@ from typing import Any
 from drkit.common import state
 from drkit.common.errors import PreflightFailed
 from drkit.common.state_files import Journal
-from drkit.common.values import Timestamp, Value
+from drkit.common.values import PreciseTimestamp, Timestamp, Value
+from drkit.steps.plan_contents import PlannedMachine
+from drkit.steps.results import OldDnsRecord, Reminder
 from drkit.vault.points.archive_names import point_time, slug
 
 _SCANNED_JOURNALS = 50
@@ -48,6 +50,8 @@ class _Request(Value):
     operation: str = ""
     only: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
+    new_name: str = ""
+    namespaces: tuple[tuple[str, str], ...] = ()
     at: datetime | None = None
     expires: Timestamp | None = None
     temporary: bool = False
@@ -66,21 +70,20 @@ class PlanSummary(Value):
     request: _Request
     sources: tuple[_Source, ...]
     steps: tuple[object, ...] = ()
-    machines: tuple[object, ...]
+    machines: tuple[PlannedMachine, ...]
     namespaces: tuple[str, ...]
     is_provisional: bool
     """The plan starts with a recovery from the WAL, and is made again after it."""
-
-
-class _Result(Value):
-    recovered_points: tuple[str, ...] = ()
 
 
 class _Entry(Value):
     plan: PlanSummary | None = None
     step: str = ""
     status: str = ""
-    result: _Result | None = None
+    at: PreciseTimestamp | None = None
+    since: float = 0.0
+    result: dict[str, Any] | None = None
+    value: str | OldDnsRecord | Reminder = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,8 +95,17 @@ class RestoreSummary:
     statuses: frozenset[str]
     """All statuses that the restore and its steps have had."""
     completed_steps: frozenset[str]
-    recovered_points: tuple[str, ...]
-    """The ids of the points that the restore has created on this machine, by a recovery from the WAL."""
+    results: Mapping[str, Mapping[str, Any]]
+    """The result of each completed step that has one, as JSON data, by the step's id."""
+    old_records: tuple[OldDnsRecord, ...]
+    """The DNS records that the restore has changed, as they were before."""
+    last_active: datetime | None
+    """When the last attempt recorded its last status. None if there is no such status."""
+
+    @property
+    def recovered_points(self) -> tuple[str, ...]:
+        """The ids of the points that the restore has created on this machine, by a recovery from the WAL."""
+        return tuple(point for result in self.results.values() for point in result.get("recovered_points", ()))
 
     @property
     def restore_id(self) -> str:
@@ -155,14 +167,37 @@ def read_summary(path: Path) -> RestoreSummary | None:
     if not plans:
         return None
 
-    results = [entry.result for entry in entries if entry.result]
     return RestoreSummary(
         path=path,
         plan=plans[-1],
         statuses=frozenset(entry.status for entry in entries if entry.status),
         completed_steps=frozenset(entry.step for entry in entries if entry.status == RunStatus.DONE),
-        recovered_points=tuple(point for result in results for point in result.recovered_points),
+        results={entry.step: entry.result for entry in entries if entry.result},
+        old_records=first_old_records(entry.value for entry in entries),
+        last_active=_last_active(entries),
     )
+
+
+def first_old_records(messages: Iterable[object]) -> tuple[OldDnsRecord, ...]:
+    """Return the first DNS record per name and type among the messages, because a retried step sees its own change."""
+    records: dict[tuple[str, str], OldDnsRecord] = {}
+    for message in messages:
+        if isinstance(message, OldDnsRecord):
+            records.setdefault((message.name, message.type), message)
+
+    return tuple(records.values())
+
+
+def _last_active(entries: Iterable[_Entry]) -> datetime | None:
+    attempt_started = None
+    last_active = None
+
+    for entry in entries:
+        attempt_started = entry.at or attempt_started
+        if attempt_started and entry.status:
+            last_active = attempt_started + timedelta(seconds=entry.since)
+
+    return last_active
 
 
 def read_summaries(paths: Iterable[Path]) -> Iterator[RestoreSummary]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pkgutil import resolve_name
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, PlainSerializer, PlainValidator
@@ -12,8 +11,18 @@ from drkit.common.findings import Finding
 from drkit.common.redaction import mask_document
 from drkit.common.values import Value, from_document, to_document
 
+_CLASSES: dict[str, type[JournalValue]] = {}
 
-class StepResult(Value):
+
+class JournalValue(Value):
+    """A step or a result. The journal stores the name of its class, so that name must be unique and stay as it is."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        _CLASSES[cls.__name__] = cls
+
+
+class StepResult(JournalValue):
     """What the report needs to know about a completed step. A subclass adds what later steps need."""
 
     unmasked: ClassVar[tuple[str, ...]] = ()
@@ -101,20 +110,21 @@ class StepMessage(Value):
     """A ``Reminder`` for ``reissue``, an ``OldDnsRecord`` for ``old-record``, and otherwise text."""
 
 
-def dump_with_class(value: Value) -> dict[str, Any]:
-    """Return a step or a result as JSON data that names its class, so that a new class needs no registration."""
-    return {**to_document(value), "class": f"{type(value).__module__}:{type(value).__qualname__}"}
+def dump_with_class(value: JournalValue) -> dict[str, Any]:
+    """Return a step or a result as JSON data that names its class."""
+    return {**to_document(value), "class": type(value).__name__}
 
 
 def load_with_class(document: object) -> object:
-    """Return the value that ``dump_with_class`` wrote. This imports a module, so the document must be drkit's own."""
+    """Return the value that ``dump_with_class`` wrote. The module of its class must have been imported."""
     if not isinstance(document, dict):
         return document
 
-    try:
-        return from_document(resolve_name(document["class"]), document)
-    except (KeyError, ImportError, AttributeError) as error:
-        raise ValueError(f"unknown class: {error}") from error
+    name = document.get("class", "")
+    if name not in _CLASSES:
+        raise ValueError(f"unknown class: {name}")
+
+    return from_document(_CLASSES[name], document)
 
 
 def _dump_result(result: StepResult) -> dict[str, Any]:

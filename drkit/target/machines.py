@@ -25,13 +25,14 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
+from drkit.common.values import from_document
 from drkit.config.sections import Server, SshConfig, Target
 from drkit.providers.base import SSH_PORT, ProvisionedMachine
 from drkit.providers.naming import original_name
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.refill import Refill
-from drkit.steps.restore_journal import RestoreHistory, read_history
+from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.restore_summaries import journal_paths, read_summaries
 from drkit.steps.results import StepResult
 
@@ -82,7 +83,7 @@ class CreatedMachine(StepResult):
     @staticmethod
     def all_of(history: RestoreHistory) -> dict[PlannedMachine, CreatedMachine]:
         """Return the machines that a restore has provisioned or refilled, starting with the first k3s server."""
-        if refill := history.plan.request.refill:
+        if refill := history.plan.survey.refill:
             return _machines_of(refill)
 
         results = {machine: history.results.get(machine_step_id(machine.name)) for machine in history.plan.all_machines}
@@ -166,8 +167,9 @@ class TargetMachines:
         if last_rebuild is None or last_rebuild.expires or not last_rebuild.succeeded:
             return {}
 
-        created = CreatedMachine.all_of(read_history(last_rebuild.path))
-        return {result.node.name: result.server for result in created.values()}
+        results = [last_rebuild.results[machine_step_id(machine.name)] for machine in last_rebuild.plan.machines]
+        created = [from_document(CreatedMachine, result) for result in results]
+        return {result.node.name: result.server for result in created}
 
     def node(self, name: str) -> Node:
         """Return a lazy connection to a machine."""
@@ -184,7 +186,7 @@ class TargetMachines:
 
     def successors(self) -> dict[str, str]:
         """Return the name of the new node that replaces each old one, as in ``{"k3s-w1": "k3s-w1-r3fa9c2"}``."""
-        if refill := self._context.request.refill:
+        if refill := self._context.survey.refill:
             return refill.successors
 
         successors = {}

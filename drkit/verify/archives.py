@@ -35,7 +35,6 @@ from drkit.backup.linked_repositories import (
     last_shares,
     suspect_repository,
 )
-from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
 from drkit.common.clock import Clock
 from drkit.common.errors import (
@@ -426,11 +425,8 @@ class VerifyRun:
 
     # Restoring
 
-    def verify_by_restore(self, recovery_set: RecoverySet, api: KubeApi | None = None) -> None:
-        """Restore every source into a scratch server and compare the contents with the archives.
-
-        If ``api`` is given, a kind may use that cluster for a dry run.
-        """
+    def verify_by_restore(self, recovery_set: RecoverySet) -> None:
+        """Restore every source into a scratch server and compare the contents with the archives."""
         chosen = [choice for choice in recovery_set.chosen if self._from_vault in {"", choice.source.vault}]
         points = {choice.point.id: choice.point for choice in chosen}
         descriptors = {point.id: self._check_descriptor(point, bypass_cache=True) for point in points.values()}
@@ -441,7 +437,7 @@ class VerifyRun:
                 descriptor = descriptors[choice.point.id]
                 if descriptor is None:
                     _log.info("not restoring %s: recovery point %s is damaged", choice.source.name, choice.point.id)
-                elif entry := self._restore(choice, descriptor, api, phase):
+                elif entry := self._restore(choice, descriptor, phase):
                     passed[choice.point.id].append(entry)
 
         for point in points.values():
@@ -452,9 +448,7 @@ class VerifyRun:
             else:
                 self._store_restore_results(point, passed[point.id])
 
-    def _restore(
-        self, choice: SelectedSource, descriptor: Descriptor, api: KubeApi | None, phase: Phase
-    ) -> SourceEntry | None:
+    def _restore(self, choice: SelectedSource, descriptor: Descriptor, phase: Phase) -> SourceEntry | None:
         """Restore a source from the first vault in which it can be read, as ``drkit restore`` would.
 
         Returns:
@@ -465,7 +459,7 @@ class VerifyRun:
         problems_before = len(self.findings.problems)
 
         for entry in choice.point.usable(entries):
-            findings = self._restore_entry(choice.point, entry, descriptor, api, phase)
+            findings = self._restore_entry(choice.point, entry, descriptor, phase)
             is_unreadable = self._intact.get(entry.location) is False
             if is_unreadable:
                 continue
@@ -480,9 +474,7 @@ class VerifyRun:
 
         return None
 
-    def _restore_entry(
-        self, point: Point, entry: SourceEntry, descriptor: Descriptor, api: KubeApi | None, phase: Phase
-    ) -> list[Finding]:
+    def _restore_entry(self, point: Point, entry: SourceEntry, descriptor: Descriptor, phase: Phase) -> list[Finding]:
         """Restore one archive, and record and return its findings. After a recorded error, the result is empty."""
         label = descriptor.label(entry)
         verb = "restoring" if kind_of(entry).restores_to_verify else "opening"
@@ -498,7 +490,6 @@ class VerifyRun:
                 config=self._config,
                 reporter=self._reporter,
                 task=task,
-                api=api,
             )
             findings.extend(restore_or_read(call))
 

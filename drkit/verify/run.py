@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pydantic import Field, computed_field
 
 from drkit.backup.source_history import SourceEvent, record_event
-from drkit.cluster.kube.api import KubeApi
 from drkit.common.clock import Clock, SystemClock
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed
 from drkit.common.findings import Finding, Severity, worst_severity
@@ -43,8 +42,6 @@ class VerifyRequest:
     deep: bool = False
     from_vault: str = ""
     """The only vault or locked copy to verify; empty for all."""
-    api: KubeApi | None = None
-    """The cluster in which a deep verification applies the saved objects as a dry run; None to skip that."""
 
 
 class CheckedSubject(Value):
@@ -153,7 +150,7 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
         run.check_all_vaults(catalog)
 
     if request.deep:
-        run.verify_by_restore(select_sources(site, catalog, point, reporter), request.api)
+        run.verify_by_restore(select_sources(site, catalog, point, reporter))
     elif point is not None:
         run.verify_checksums(point)
 

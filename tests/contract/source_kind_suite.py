@@ -31,7 +31,7 @@ from drkit.restore.report import PlanPreview
 from drkit.restore.run import preview_restore, restore, resume
 from drkit.service.status.model import ACCEPTABLE
 from drkit.service.status.run import read_status
-from drkit.sources.kinds import KINDS
+from drkit.sources.kinds import KINDS, discover_kind
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.verify.run import VerifyReport, VerifyRequest, verify
@@ -187,14 +187,18 @@ class SourceKindSuite:
         self, world: EveryKind, name: str, kind: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         (source,) = world.sources(name)
-        own = {found.name for found in KINDS[kind].discover(world.discovery)}
+        own = {found.name for found in discover_kind(KINDS[kind], world.discovery)}
         others = {found.name for found in world.sources()} - own
-        for discover, failed in (
+        faults: list[tuple[Any, str]] = [
             (hang, kind),
             (int, kind),
             (lambda _: [FaultySource(source, "\ud800")], f"{kind}/\\ud800"),
-        ):
-            monkeypatch.setattr(KINDS[kind], "discover", discover)
+        ]
+        for discover, failed in faults:
+            monkeypatch.setattr(
+                "drkit.sources.kinds.discover_kind",
+                lambda asked, call, faulty=discover: faulty(call) if asked.name == kind else discover_kind(asked, call),
+            )
             assert {found.name for found in world.sources()} == {*others, failed}
 
     def test_load_that_hangs_can_be_given_up(

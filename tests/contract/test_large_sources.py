@@ -66,7 +66,7 @@ def digest(content: bytes) -> str:
 
 
 _SLOWEST_KINDS = ("manifests", "database", "command")
-"""Each object or row is parsed on its own, which takes too long for CI."""
+"""Each of these takes about a minute of CPU time or more."""
 
 
 def cases() -> Iterator[object]:

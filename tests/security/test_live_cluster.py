@@ -154,8 +154,6 @@ def test_the_plan_says_which_firewall_new_servers_get(api: HetznerStandIn) -> No
     """A backup without cluster.token records no firewall, and API, kubelet and etcd must not be public by accident."""
     backup = make_backup(reference_sources())
     assert any("drkit creates a firewall" in text and "22/tcp" in text for text in resolve_restore(backup).warnings)
-    accepted = resolve_restore(backup, target={"allow_no_firewall": True})
-    assert any("no firewall" in text and "will be public" in text for text in accepted.warnings)
     protected = replace(backup, topology={**backup.topology, "hetzner": old_cluster.create_old_cluster(api)["hetzner"]})
     assert not any("firewall" in warning for warning in resolve_restore(protected).warnings)
 

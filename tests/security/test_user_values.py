@@ -80,8 +80,7 @@ def test_settings_and_comments_are_restored_but_never_shown(
     results = [
         site.run("backup", "--json"),
         site.run("points", "show", "--json"),
-        blank.run("restore", "--to", "spare", "--strict", "--debug", expect=1),
-        blank.run("restore", "--to", "spare", "--resume", "--allow-data-loss", "--json", expect=3),
+        blank.run("restore", "--to", "spare", "--debug", "--json", expect=3),
         blank.run("support-bundle"),
     ]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
+from typing import Any
 
 import typer.main
-from typer._click import Command
 
 from drkit.cli.main import app
 
@@ -17,11 +17,11 @@ COMMAND = re.compile(r"(?<![\w/.-])drkit (?:(?! drkit |, | \(|: |\. | && | \| )[
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")
 
 
-def subcommands(command: Command) -> dict[str, Command]:
+def subcommands(command: Any) -> dict[str, Any]:
     return getattr(command, "commands", {})
 
 
-def find_command(words: Sequence[str]) -> tuple[Command, list[str]]:
+def find_command(words: Sequence[str]) -> tuple[Any, list[str]]:
     """Return the command that the first words name, and the remaining words."""
     command = DRKIT
     remaining = list(words)
@@ -30,7 +30,7 @@ def find_command(words: Sequence[str]) -> tuple[Command, list[str]]:
     return command, remaining
 
 
-def options_of(command: Command) -> set[str]:
+def options_of(command: Any) -> set[str]:
     parameters = command.get_params(typer.Context(command))
     return {name for parameter in parameters for name in (*parameter.opts, *parameter.secondary_opts)}
 

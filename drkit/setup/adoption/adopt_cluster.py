@@ -32,7 +32,13 @@ from drkit.recovery.addresses import why_outdated
 from drkit.recovery.install import move_to_disk
 from drkit.recovery.key import read_record
 from drkit.recovery.publish import Effort
-from drkit.restore.previous_runs import find_adoptable, find_conflicting, find_database_restore, read_previous
+from drkit.restore.previous_runs import (
+    find_adoptable,
+    find_conflicting,
+    find_database_restore,
+    read_previous,
+    read_restore,
+)
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.report_output import format_result, save_report
@@ -82,7 +88,7 @@ def adopt_cluster(file: Path, reporter: Reporter) -> tuple[Finding, ...]:
         return tuple(_Adoption(file, history=None, reporter=reporter).run())
 
     _log.info("adopting the result of restore %s", restore.restore_id)
-    history = read_history(restore.path)
+    history = read_restore(restore.path)
     findings = tuple(_Adoption(file, history, reporter).run())
 
     _update_report(build_report(history.plan, history), findings)

@@ -48,7 +48,7 @@ class DeleteAddedData(Step):
             live = pod.list_datasets()
         except SourceFailed as error:
             # The server may be back in time for the save.
-            if context.request.deletes_added:
+            if context.plan.deletes_added:
                 yield PlannedChange(f"delete any data that was added to {self.workload} since", overwrites=self.source)
             yield PlannedChange(f"cannot list the data of {self.workload}: {error.message}", is_warning=True)
             return
@@ -92,7 +92,7 @@ class DeleteAddedData(Step):
         warnings = {}
         for name in find_added(backup, live):
             stays = f"{_describe(pod, name)} is not in the backup, and stays"
-            if not context.request.deletes_added:
+            if not context.plan.deletes_added:
                 warnings[name] = stays
             elif reason := reason_to_keep(name, backup, saved):
                 warnings[name] = f"{stays}: {reason}; drop it if you do not need it"

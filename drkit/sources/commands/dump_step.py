@@ -111,7 +111,8 @@ class LoadDump(Step):
             return  # a server that still runs there is about to end
 
         pod = find_target_pod(call, source_config(call.context, self.source, self.workload))
-        self._save_live_data(call, pod, is_new=is_server_held(pod.api, self.workload, self.source))
+        if self._has_unsaved_data(call, pod, is_new=is_server_held(pod.api, self.workload, self.source)):
+            raise call.context.shared(SavedState).refusal([self.source])
 
     def run(self, call: StepCall) -> LoadedDump | GivenUp:
         retry = call.context.retry_command(self.source)
@@ -138,20 +139,20 @@ class LoadDump(Step):
             pod = find_target_pod(call, entry)
 
         require_own_storage(pod.pod, pod.data_volumes(), plan)
-        self._save_live_data(call, pod, is_new=is_new)
+        if self._has_unsaved_data(call, pod, is_new=is_new):
+            call.context.shared(SavedState).save([self.source])
+
         return _load_and_compare(pod, call, retry)
 
-    def _save_live_data(self, call: StepCall, pod: WorkloadPod, *, is_new: bool) -> None:
-        """Make sure that the server's data is saved. Even a new server may have started on an old volume."""
+    def _has_unsaved_data(self, call: StepCall, pod: WorkloadPod, *, is_new: bool) -> bool:
+        """Return whether the server has data to save first. Even a new server may have started on an old volume."""
         saved = call.context.shared(SavedState)
         is_new_copy = (is_new or call.is_retry) and bool(call.context.request.namespaces)
         if self.source in saved.entries or is_new_copy or not saved.is_required:
-            return
+            return False
 
         # Only a preset can count the records.
-        has_data = not is_new if pod.entry.commands else any(pod.count().values())
-        if has_data:
-            saved.save([self.source])
+        return not is_new if pod.entry.commands else any(pod.count().values())
 
     def _start_workload(self, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
         """Let the workload through the gate, and wait until its database is ready."""

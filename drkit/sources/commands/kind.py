@@ -42,14 +42,10 @@ class Commands(SourceKind[CommandDetails], BrowsableKind):
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
-        if call.api is None and not call.config.command_sources:
-            return ()
-
-        from drkit.sources.commands.source import CommandSource
-        from drkit.sources.inventory.run import known_databases
-
-        api = call.require_api("command_sources: running commands in pods")
-        return [CommandSource(entry, api) for entry in known_databases(call).commands]
+        """Check the configuration. The inventory finds the database servers."""
+        if call.config.command_sources:
+            call.require_api("command_sources: running commands in pods")
+        return ()
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)

@@ -62,7 +62,7 @@ def exists_before_undo(context: RestoreContext, workload: Ref) -> bool:
     """
     live = context.shared(LiveObjects)
     namespace = workload.namespace
-    if context.request.refill:  # a server that waits for a missing Secret has never had any data
+    if context.policies.fills_new_cluster:  # a server that waits for a missing Secret has never had any data
         return bool(list_running_pods(live.api, workload))
 
     if any(find_workloads(workload, partial(live.get, namespace))):
@@ -100,13 +100,12 @@ def let_workload_start(call: StepCall, workload: Ref, claims: Collection[str]) -
 
 def require_own_storage(pod: Object, data_volumes: Collection[str], plan: RestorePlan) -> None:
     """Keep a restored workload from overwriting the original's data, which is newer and may be in use."""
-    is_new_cluster = plan.mode.is_rebuild or plan.request.refill
-    if is_original(pod, plan) and not is_new_cluster:
+    if is_original(pod, plan) and not plan.is_new_cluster:
         return  # the user has confirmed that the original is overwritten
 
     # A volume of these types names its storage in the pod's spec, which both workloads have in common.
     shared_types = set(_NETWORK_STORAGE)
-    if not is_new_cluster:
+    if not plan.is_new_cluster:
         shared_types.add("hostPath")  # they also have the same nodes
 
     for volume in fields.items(pod, "spec", "volumes"):

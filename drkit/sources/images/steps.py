@@ -60,16 +60,20 @@ class ImageRestorer(Restorer):
         for source in draft.of_kind(IMAGES):
             details = ImageDetails.of(source)
             draft.warn(*_describe_needed_registries(details))
-            if not details.saved:
-                continue
 
-            if draft.mode.is_rebuild:
-                _stage_before_pods(draft)
-                # The last argument of `add` is the id of the step to wait for.
-                removed = draft.add(RestorePhase.NODES, RemoveStagedImages(), LabelNodes().id)
-                draft.add(RestorePhase.NODES, ImportImages(), removed)
-            elif source.name in draft.selected:
+            # A rebuild has planned the import together with its nodes.
+            if details.saved and not draft.mode.is_rebuild and source.name in draft.selected:
                 draft.add(RestorePhase.NODES, ImportImages())
+
+
+def plan_staged_images(draft: PlanDraft) -> None:
+    """Add the steps that give the saved images to the nodes of a rebuild, if the backup has any."""
+    if not any(ImageDetails.of(source).saved for source in draft.of_kind(IMAGES)):
+        return
+
+    _stage_before_pods(draft)
+    removed = draft.add(RestorePhase.NODES, RemoveStagedImages(), LabelNodes().id)
+    draft.add(RestorePhase.NODES, ImportImages(), removed)
 
 
 def _describe_needed_registries(details: ImageDetails) -> Iterable[str]:

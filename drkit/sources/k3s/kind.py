@@ -89,7 +89,7 @@ class Datastore(SourceKind[DatastoreDetails]):
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.k3s.restore.node_plan import DatastoreRestorer
+        from drkit.sources.k3s.restorers import DatastoreRestorer
 
         return DatastoreRestorer()
 
@@ -148,7 +148,7 @@ class ServerFiles(_MachineFiles):
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.k3s.restore.node_plan import NodeRestorer
+        from drkit.sources.k3s.restorers import NodeRestorer
 
         return NodeRestorer()
 
@@ -174,7 +174,7 @@ class EtcdMachines(_MachineFiles):
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.k3s.restore.node_plan import MachineRestorer
+        from drkit.sources.k3s.restorers import MachineRestorer
 
         return MachineRestorer()
 
@@ -225,6 +225,6 @@ class Topology(SourceKind[TopologyDetails]):
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.k3s.restore.node_plan import TopologyRestorer
+        from drkit.sources.k3s.restorers import TopologyRestorer
 
         return TopologyRestorer()

@@ -17,13 +17,11 @@ from drkit.common.disclosure.hidden_values import HIDDEN
 from drkit.common.disclosure.object_values import public_object
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
-from drkit.common.text_format import first_lines
 from drkit.common.values import Ref
 from drkit.common.yaml_writer import dump_yaml
 from drkit.interfaces.browsable_source import ItemState
 from drkit.interfaces.source_kind import PointDifference, VerifyCall
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.read_export import read_raw_objects, restorable_objects
 from drkit.sources.objects.restore.apply_object import object_digest
 from drkit.sources.objects.restore.selection import NO_NAMESPACE, ObjectSelector, parse_selector, select_objects
@@ -47,23 +45,11 @@ def read_stored_objects(vault: Vault, entry: SourceEntry) -> Generator[TypedObje
 
 
 def verify_export(call: VerifyCall) -> list[Finding]:
-    """Compare an export with its details. If the call has a cluster, also apply the objects there as a dry run."""
-    api = call.api
-    with closing(read_stored_objects(call.vault, call.entry)) as objects:
-        if api is None:
-            for _ in objects:  # reading the objects verifies them
-                pass
-            return []
+    """Compare an export with its details, or raise ``VerificationFailed``."""
+    for _ in read_stored_objects(call.vault, call.entry):  # reading the objects verifies them
+        pass
 
-        result = dry_run_objects(api, restorable_objects(objects))
-
-    name = call.entry.name
-    call.reporter.note(f"{name}: {result.accepted} objects are accepted by {api.server}")
-    if result.skipped:
-        call.reporter.note(f"{name}: {len(result.skipped)} objects skipped: a dry run cannot test them")
-
-    refusals = [f"{api.server} refuses {obj.kind} {obj.namespace}/{obj.name}: {obj.reason}" for obj in result.refused]
-    return [Finding(message=text) for text in first_lines(refusals, _MAX_SHOWN)]
+    return []
 
 
 def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> Iterator[PointDifference]:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 from drkit.common.values import Ref, Value, to_document
 from drkit.config.sections import DATABASES, PodDatabase
 from drkit.interfaces.source import Details
+from drkit.sources.dump_parts import ContinuousDetails
 from drkit.vault.points.descriptor import SourceTraits
 
 # A database that a recovery point does not have counts as dropped (``removable``), unless a kind in ``listed_through``
@@ -230,7 +231,7 @@ class ServerFiles(Value):
     """As ``uname -m`` prints it."""
 
 
-class DumpDetails(Details):
+class DumpDetails(ContinuousDetails):
     """The details of one database's dump."""
 
     shown: ClassVar[tuple[str, ...]] = (
@@ -274,8 +275,6 @@ class DumpDetails(Details):
     """The PostgreSQL server's system identifier, or its address if the backup could not read that."""
     dump_format: str = ""
     """``CUSTOM_FORMAT`` or ``DIRECTORY_FORMAT`` of ``client.database_access``."""
-    continuous: bool = False
-    """Whether the WAL was archived too. A restore may have another ``drkit.yaml``, which does not mention it."""
     instance: DumpedInstance = DumpedInstance()
     """Its fields are empty unless CloudNativePG runs the server."""
     pod_server: PodServer | None = None

@@ -50,7 +50,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
     reads_to_list = False
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
-        """Return the databases, and also the ``globals`` source of each PostgreSQL server, after its databases."""
+        """Return the external databases, and the ``globals`` of their servers. The inventory finds the others."""
         from drkit.sources.postgres.dsn_databases import dsn_sources
 
         external = dsn_sources(call.config)
@@ -60,16 +60,8 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
                 call.require_api(f"databases: {{cnpg: {entry.cnpg}}}")
             elif isinstance(entry, PodDatabase):
                 call.require_api(f"databases: {{workload: {entry.workload}}}")
-        if call.api is None:
-            return external
 
-        from drkit.sources.inventory.run import known_databases
-        from drkit.sources.postgres.cnpg_databases import cnpg_sources
-        from drkit.sources.postgres.pod_databases import pod_sources
-
-        known = known_databases(call)
-        in_pods = pod_sources(call.config, call.api, known.postgres)
-        return [*cnpg_sources(call.config, call.api, known.skipped_clusters), *in_pods, *external]
+        return external
 
     def configured_names(self, config: Config) -> Iterable[str]:
         return [f"{self.name}/{entry.name}" for entry in config.databases if isinstance(entry, DsnDatabase)]

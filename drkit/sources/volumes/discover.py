@@ -1,13 +1,32 @@
-"""The sources for the volumes that the inventory has found."""
+"""The sources for the volumes and the database servers that the inventory has found."""
 
 from __future__ import annotations
 
+from drkit.cluster.kube.api import KubeClient
 from drkit.common.errors import SourceFailed
 from drkit.interfaces.source import Source, UnavailableSource
 from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.commands.source import CommandSource
 from drkit.sources.inventory.record import last_inventory
-from drkit.sources.inventory.run import current_inventory
+from drkit.sources.inventory.run import current_inventory, known_databases
+from drkit.sources.postgres.cnpg_databases import cnpg_sources
+from drkit.sources.postgres.pod_databases import pod_sources
 from drkit.sources.volumes.source import KIND, ClaimSource
+
+
+def sources_in_cluster(kind: str, call: DiscoveryCall, api: KubeClient) -> list[Source]:
+    """Return the sources of one kind. Those of ``database`` include the ``globals`` of each server."""
+    match kind:
+        case "volumes":
+            return volume_sources(call)
+        case "command":
+            return [CommandSource(entry, api) for entry in known_databases(call).commands]
+        case "database":
+            known = known_databases(call)
+            in_pods = pod_sources(call.config, api, known.postgres)
+            return [*cnpg_sources(call.config, api, known.skipped_clusters), *in_pods]
+        case _:
+            return []
 
 
 def volume_sources(call: DiscoveryCall) -> list[Source]:

@@ -34,6 +34,7 @@ _FIRST_FILE_SCRIPT = f"""[ -e "$1" ] || exit 0
 cd -- "$1" && shift && find . -xdev -ignore_readdir_race \\
     '(' -path ./lost+found -o -path ./{STAGING} ')' -prune -o ! -type d "$@" -print -quit
 """
+_FIRST_ENTRY_SCRIPT = 'cd -- "$1" && find . -mindepth 1 -maxdepth 1 ! -name lost+found ! -name "$2" -print -quit'
 _ANY_PATH_SCRIPT = 'cd -- "$1" || exit 0; shift; for path; do if [ -e "$path" ] || [ -L "$path" ]; then echo; fi; done'
 
 
@@ -105,6 +106,14 @@ def has_file_before(directory: VolumeDirectory, time: datetime | None) -> bool:
     """
     tests = ["!", "-newerct", f"@{time.timestamp():.0f}"] if time else []
     return _prints_anything(directory, _FIRST_FILE_SCRIPT, tests)
+
+
+def has_entries(directory: VolumeDirectory, *, ignoring: str = "") -> bool:
+    """Return whether a volume has more than ``lost+found`` and one further name. It may raise ``SourceFailed``.
+
+    Unlike with ``has_file_before``, an empty directory counts.
+    """
+    return _prints_anything(directory, _FIRST_ENTRY_SCRIPT, [ignoring])
 
 
 def has_any_path(directory: VolumeDirectory, paths: Sequence[str]) -> bool:

@@ -18,6 +18,7 @@ from datetime import timedelta
 from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, VolumeDetails
 from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.request import KEEP_EXISTING
 from drkit.vault.points.applications import is_among
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.descriptor import SourceEntry
@@ -27,7 +28,7 @@ _OTHER_SCHEDULE = timedelta(hours=12)
 
 
 def keep_existing_data(draft: PlanDraft) -> dict[str, set[str]]:
-    """Deselect the request's kept sources, and return the selected sources that each of them takes along.
+    """Deselect the kept sources, and return the selected sources that each of them takes along.
 
     A dump and the files of its database would overwrite the same data, so they are kept together.
     """
@@ -37,7 +38,7 @@ def keep_existing_data(draft: PlanDraft) -> dict[str, set[str]]:
         groups.append({volume.name, *parts})
 
     kept = {}
-    for source in sorted(draft.request.kept_sources):
+    for source in sorted(_kept_sources(draft)):
         names = {source}
         while related := {name for group in groups if group & names for name in group} - names:
             names |= related
@@ -45,6 +46,14 @@ def keep_existing_data(draft: PlanDraft) -> dict[str, set[str]]:
 
     draft.selected = set(draft.selected).difference(*kept.values())
     return kept
+
+
+def _kept_sources(draft: PlanDraft) -> set[str]:
+    """Return the sources whose data has survived, or for which the user prefers what a refill has found."""
+    survey = draft.survey
+    if survey.refill and draft.request.volumes == KEEP_EXISTING:
+        return set(survey.refill.used_data)
+    return {source for source, found in survey.data.items() if found.kept}
 
 
 def prefer_files_where_better(draft: PlanDraft) -> None:

@@ -11,8 +11,8 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.volumes.agent.protocol import STAGING
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.disk import has_file_before, require_disk
-from drkit.sources.volumes.steps import MergeFiles, has_files
+from drkit.sources.volumes.disk import has_entries, has_file_before, require_disk
+from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP
@@ -39,17 +39,12 @@ class RestoreHostPath(MergeFiles):
         return replace(super().data_location(context), host_path=self.path)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        node = self._chosen_node(context)
+        node = context.survey.node_of(self.source)
         yield self.describe_overwrite(context, f"{self.path} on {node or 'a remaining node'}")
 
     def may_have_files(self, call: StepCall) -> bool:
         with self._locate(call) as directory:
             return has_file_before(directory, None)
-
-    def _chosen_node(self, context: RestoreContext) -> str:
-        """Return the node that a refill or an undo has chosen, or an empty string."""
-        request = context.request
-        return request.refill.host_path_nodes[self.source] if request.refill else request.found_for(self.source).node
 
     @contextmanager
     def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
@@ -61,7 +56,7 @@ class RestoreHostPath(MergeFiles):
     @contextmanager
     def _locate(self, call: StepCall) -> Iterator[VolumeDirectory]:
         api = admin_api(call)
-        node_name = self._chosen_node(call.context) or self.preferred_node(call, inventory.list_nodes(api))
+        node_name = call.context.survey.node_of(self.source) or self.preferred_node(call, inventory.list_nodes(api))
         is_unpinned = VolumeDetails.of(call.source).is_unpinned
 
         with ExitStack() as connections:
@@ -73,6 +68,6 @@ class RestoreHostPath(MergeFiles):
 
     def preferred_side(self, call: StepCall, directory: VolumeDirectory) -> str:
         """Prefer the backup in an empty directory, which then also gets its old owner and mode."""
-        if has_files(directory, ignoring=STAGING):
+        if has_entries(directory, ignoring=STAGING):
             return super().preferred_side(call, directory)
         return FROM_BACKUP

@@ -59,12 +59,10 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
-        if call.api is None and not call.config.volumes:
-            return ()
-
-        from drkit.sources.volumes.discover import volume_sources
-
-        return volume_sources(call)
+        """Check the configuration. The inventory finds the volumes."""
+        if call.config.volumes:
+            call.require_api("volumes: backing up volumes")
+        return ()
 
     def measure(self, entry: SourceEntry) -> Counts:
         volume = self.details.of(entry)

@@ -47,8 +47,8 @@ from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import count_files, has_any_path, has_file_before
 from drkit.sources.volumes.files import spellings
 from drkit.steps.base import RestoreContext
-from drkit.steps.found_data import FoundData
 from drkit.steps.request import LATEST
+from drkit.steps.survey import FoundData
 from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.live_objects import AlsoDeleted, LiveObjects
 
@@ -297,7 +297,7 @@ class _LiveStorage:
             return nodes.pop()
 
         # A path that several nodes have is named after its node. A revert returns to the directory that was saved.
-        names_its_node = "@" in volume.ref.name or self._request.is_revert
+        names_its_node = "@" in volume.ref.name or self._context.survey.is_revert
         in_use = sorted({mount.node for mount in self._mounts_of(volume) if mount.node})
         if names_its_node or not in_use or old_node in in_use:
             return old_node if old_node in self._node_by_hostname.values() else ""
@@ -309,7 +309,7 @@ class _LiveStorage:
         """Raise if the pods have left their files behind, unless the user has chosen an earlier state."""
         request = self._request
         old_node = volume.backup.node
-        has_chosen_time = request.point != LATEST or (request.at and not request.is_before_loss)
+        has_chosen_time = request.point != LATEST or (request.at and not self._context.survey.is_before_loss)
         if has_chosen_time or volume.source in dict(request.take):
             return
 
@@ -356,7 +356,7 @@ class _LiveStorage:
     def _was_recreated(self, name: str) -> bool:
         """Return whether the undo goes back to before the loss of this very namespace."""
         namespace = self._storage.namespaces.get(name)
-        lost_at = self._request.at if self._request.is_before_loss else None
+        lost_at = self._request.at if self._context.survey.is_before_loss else None
         return bool(namespace and lost_at and fields.creation_time(namespace) > lost_at)
 
     def dumps_in(self, volume: _Volume) -> Iterator[str]:

@@ -21,6 +21,7 @@ from drkit.common.values import Ref
 from drkit.interfaces.extraction import ExtractCall
 from drkit.interfaces.restorer import Contents, Restorer
 from drkit.sources.objects.gate.rebuild_steps import plan_early_release
+from drkit.sources.objects.restore.steps import RestoreOwners
 from drkit.sources.volumes.claims import HOST_PATH_PREFIX
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.dumped_files import (
@@ -32,14 +33,12 @@ from drkit.sources.volumes.dumped_files import (
 )
 from drkit.sources.volumes.files import is_within, list_volume_files, unpack_files
 from drkit.sources.volumes.host_path_step import RestoreHostPath
-from drkit.sources.volumes.live_storage import find_live_volumes
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.storage_classes import check_storage
 from drkit.sources.volumes.survey import survey_volumes
 from drkit.sources.volumes.surviving_steps import CheckPodsHaveFiles, KeepData, ReuseVolume
 from drkit.sources.volumes.survivors import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
 from drkit.steps.base import RestoreContext
-from drkit.steps.found_data import FoundData
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.refill import Refill
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
@@ -58,9 +57,6 @@ class VolumeRestorer(Restorer):
 
     def survey(self, context: RestoreContext, refill: Refill) -> Refill:
         return survey_volumes(context, refill)
-
-    def find_live(self, context: RestoreContext) -> dict[str, FoundData]:
-        return find_live_volumes(context)
 
     def narrow(self, draft: PlanDraft) -> None:
         _plan_survivors(draft, keep_existing_data(draft))
@@ -111,13 +107,13 @@ class VolumeRestorer(Restorer):
 
 def _plan_survivors(draft: PlanDraft, kept: Mapping[str, Collection[str]]) -> None:
     """Add the steps that keep surviving data. ``kept`` is the result of ``keep_existing_data``."""
-    request = draft.request
-    if request.refill:
+    survey = draft.survey
+    if survey.refill:
         for name in sorted({name for names in kept.values() for name in names}):
             draft.skip(name, "the cluster keeps its own data (--volumes existing)")
         return
 
-    for source, found in request.found.items():
+    for source, found in survey.data.items():
         draft.warn(*found.warnings)
         claim = Ref.parse(source.removeprefix("volumes/"))
         backup = VolumeDetails.of(draft.sources[source]) if found.node and source in draft.sources else VolumeDetails()
@@ -130,7 +126,7 @@ def _plan_survivors(draft: PlanDraft, kept: Mapping[str, Collection[str]]) -> No
 
     sources_by_data: dict[str, set[str]] = defaultdict(set)
     for source, names in kept.items():
-        sources_by_data[request.found[source].kept].update(names)
+        sources_by_data[survey.data[source].kept].update(names)
 
     for data, names in sources_by_data.items():
         draft.add(RestorePhase.PAUSE, KeepData(data=data, replace_command=_undo_of(draft, sorted(names))))
@@ -153,6 +149,8 @@ def _undo_of(draft: PlanDraft, sources: Sequence[str]) -> str:
 
 
 def _plan_old_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:
+    draft.postpone(RestoreOwners, RestorePhase.OWNERS, until=old_volumes.owners_phase)
+
     # The pod of an adopted volume must pass the gate. Its Cluster is created only once the volume is free.
     draft.pending.claims += [
         claim for claim, volume in old_volumes.reused.items() if not old_volumes.is_adopted(volume)
@@ -234,7 +232,7 @@ def _plan_host_path(draft: PlanDraft, source: SourceEntry, name: Ref) -> None:
 
 def _find_rival(draft: PlanDraft, source: SourceEntry) -> str:
     """Return a planned source that a refill restores from another old node into the same directory, if any."""
-    nodes = draft.request.refill.host_path_nodes if draft.request.refill else {}
+    nodes = draft.survey.refill.host_path_nodes if draft.survey.refill else {}
     details = VolumeDetails.of(source)
 
     for name in sorted(nodes.keys() & draft.used_sources):
@@ -271,7 +269,7 @@ def _name_files_older_than_databases(draft: PlanDraft) -> None:
 
 def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, step: MergeFiles) -> None:
     request = draft.request
-    found = request.found_for(source.name)
+    found = draft.survey.data_of(source.name)
     draft.add(phase, step.replace(leave_out=(*step.leave_out, *found.inner_volumes)))
 
     # An undo stops the workloads of a volume, unless it only adds missing files. But an application would go on using

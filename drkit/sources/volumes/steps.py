@@ -28,7 +28,7 @@ from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.claims import VOLUMES, claim_key
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.disk import require_disk
+from drkit.sources.volumes.disk import has_entries, require_disk
 from drkit.sources.volumes.files import RestoredFiles, archive_arguments, open_repository, spellings
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.sources.volumes.source import OpenedVolume
@@ -52,8 +52,6 @@ LOADING_ANNOTATION = "drkit.dev/loading"
 """On a claim: the volume was empty when the named restore began to fill it, so that restore may continue."""
 _BIND_SECONDS = 600.0
 """Includes the time for the provisioner to start in a new cluster."""
-_PROBE_SECONDS = 60.0
-_FIRST_ENTRY_SCRIPT = 'cd -- "$1" && find . -mindepth 1 -maxdepth 1 ! -name lost+found ! -name "$2" -print -quit'
 _BLOCKING_TAINT_EFFECTS = frozenset({"NoSchedule", "NoExecute"})
 
 _COMPARED = StepResult(compared=("volume files",))
@@ -87,13 +85,13 @@ class _ClaimStep(Step):
         return str(self.claim)
 
     def data_location(self, context: RestoreContext) -> DataLocation:
-        return DataLocation(claims=(self.claim,), clients=context.request.found_for(self.source).other_writers)
+        return DataLocation(claims=(self.claim,), clients=context.survey.data_of(self.source).other_writers)
 
     def preferred_node(self, call: StepCall, nodes: list[Object]) -> str:
         """Return the node that gets the files, unless the volume is pinned to another one."""
         old_node = VolumeDetails.of(call.source).node
         successor = call.context.shared(TargetMachines).successors().get(old_node, old_node)
-        return choose_node(nodes, call.context.request.found_for(self.source).node or successor)
+        return choose_node(nodes, call.context.survey.data_of(self.source).node or successor)
 
     @contextmanager
     def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
@@ -113,7 +111,7 @@ class _ClaimStep(Step):
                 directory = mount.enter_context(access.open(writable=True, preferred_node=preferred_node))
 
             # New nodes have no directory for a static local volume yet.
-            has_new_nodes = machines.planned or call.context.request.refill
+            has_new_nodes = machines.planned or call.context.policies.fills_new_cluster
             if has_new_nodes and not directory.is_mount:
                 directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
 
@@ -183,7 +181,7 @@ class LoadVolume(_ClaimStep):
             was_interrupted = fields.text(api.get(path), "metadata", "annotations", LOADING_ANNOTATION) == restore_id
             if was_interrupted:
                 _log.info("continuing to fill %s: this restore has begun with it earlier", self.claim)
-            elif has_files(directory):
+            elif has_entries(directory):
                 return self._keep_files(call, directory)
 
             api.patch(path, _annotation_patch(LOADING_ANNOTATION, restore_id))
@@ -242,7 +240,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
         return bool(fields.text(claim, "spec", "volumeName")) and not restorable.is_being_deleted(claim)
 
     def describe_overwrite(self, context: RestoreContext, place: str) -> PlannedChange:
-        effect = "added files are deleted" if context.request.deletes_added else "added files stay"
+        effect = "added files are deleted" if context.plan.deletes_added else "added files stay"
         return PlannedChange(f"overwrite {self.files} in {place}; {effect}", overwrites=self.source)
 
     def may_have_files(self, call: StepCall) -> bool:
@@ -289,7 +287,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
 
     def _exclusions(self, call: StepCall) -> list[str]:
         """Return the patterns of what the backup has left out, and of what a backup would leave out now."""
-        found = call.context.request.found_for(self.source)
+        found = call.context.survey.data_of(self.source)
         return list(dict.fromkeys((*VolumeDetails.of(call.source).exclude, *found.exclude)))
 
     def run(self, call: StepCall) -> StepResult:
@@ -330,7 +328,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
             paths=spellings(self.paths or ["."]),
             exclude=self._exclusions(call),
             prefer=prefer,
-            exact=call.context.request.deletes_added and not self._is_partly_saved(call),
+            exact=call.context.plan.deletes_added and not self._is_partly_saved(call),
             saved_at=saved_at if saved.is_required else None,
         )
 
@@ -352,7 +350,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
                 retry=f"name each one: {call.context.retry_command(self.source, selector=f'{self.source}:PATH')}",
             )
 
-        if restored.kept and call.context.request.deletes_added and self._is_partly_saved(call):
+        if restored.kept and call.context.plan.deletes_added and self._is_partly_saved(call):
             call.partial(
                 f"the deletion of the files that were added to {self.source}",
                 reason=f"not all files could be saved; kept: {printable_name(restored.kept)}",
@@ -429,13 +427,6 @@ def choose_node(nodes: list[Object], preferred: str) -> str:
             return name
 
     raise RestoreFailed("no schedulable node for the volume", "check the nodes' taints: kubectl get nodes")
-
-
-def has_files(directory: VolumeDirectory, *, ignoring: str = "") -> bool:
-    """Return whether the volume has more than ``lost+found`` and one further name. If in doubt, assume that it has."""
-    argv = ["sh", "-c", _FIRST_ENTRY_SCRIPT, "sh", directory.path, ignoring]
-    result = directory.node.run(argv, deadline=_PROBE_SECONDS)
-    return result.status != 0 or bool(result.stdout)
 
 
 def claim_path(claim: Ref) -> str:

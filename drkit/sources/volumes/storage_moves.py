@@ -24,13 +24,13 @@ from drkit.cluster.views.base import api_resource
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers.plugins import is_disposable
-from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.k3s.restore.stale_objects import CONFIG_MAPS, VOLUMES, WORKLOADS, for_local_path, path_of
 from drkit.sources.objects.restore.workloads import pod_spec
 from drkit.sources.volumes.outside_storage import local_replacements
 from drkit.sources.volumes.storage_classes import DEFINITION_FIELDS, STORAGE_CLASSES, replacements
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.target.machines import TargetMachines
+from drkit.target.readdressing import ReaddressingStep
 
 _MOVED = "drkit.dev/nfs-moved-by"
 """Names the restore that has changed the address. A new address may be the old one of another server."""
@@ -117,7 +117,7 @@ def storage_moves(context: RestoreContext) -> StorageMoves:
     servers = {}
     for machine in context.plan.machines:
         if recorded_host(topology, machine.old_node).get("exports"):
-            new_addresses = context.shared(NodeSetups).host_addresses()
+            new_addresses = ReaddressingStep.of(context).new_addresses(context)
             default = context.shared(TargetMachines).machine(machine.name).internal[0]
             for old in (machine.old_node, *host_addresses(topology, machine.old_node)):
                 servers[old] = new_addresses.get(old, default)

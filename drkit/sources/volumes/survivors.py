@@ -23,10 +23,9 @@ from drkit.common.values import Ref
 from drkit.providers import factory
 from drkit.providers.base import ProviderVolume
 from drkit.providers.plugins import is_disposable
-from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.dump_parts import is_recovered_from_wal
 from drkit.sources.volumes.claims import NetworkVolume
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreMode, RestoreRequest
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.points.descriptor import SourceEntry
@@ -198,11 +197,6 @@ def wants_newest_data(request: RestoreRequest, dumps: Sequence[SourceEntry]) -> 
     """Return whether the user has chosen neither a time nor a point for these dumps, and has given up none."""
     named = {*dict(request.take), *request.give_up}
     return request.point == LATEST and request.at is None and named.isdisjoint(dump.name for dump in dumps)
-
-
-def is_recovered_from_wal(dumps: Sequence[SourceEntry]) -> bool:
-    """Return whether drkit has archived the WAL of these dumps' server."""
-    return any(dump.vault == RECOVERED or DumpDetails.of(dump).continuous for dump in dumps)
 
 
 def _is_on_nodes(volume: NetworkVolume) -> bool:

@@ -15,8 +15,9 @@ from drkit.common.errors import NoSuchPoint
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.restore.listing import ListedRestore, RestoreState, list_restores
+from drkit.restore.previous_runs import read_restore
 from drkit.restore.report import RestoreReport, build_report
-from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, read_history
+from drkit.steps.restore_journal import AttemptEntry, RestoreHistory
 from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
@@ -77,7 +78,7 @@ class ShowRestore(ConsoleRequest[RestoreProgress]):
         if listed is None:
             raise self._not_started_error()
 
-        history = read_history(journals[0])
+        history = read_restore(journals[0])
         if not history.entries_of(AttemptEntry):
             raise self._not_started_error()
 

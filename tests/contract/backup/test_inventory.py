@@ -19,7 +19,7 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.commands.kind import Commands
-from drkit.sources.kinds import record_inventory, report_inventory
+from drkit.sources.kinds import discover_kind, record_inventory, report_inventory
 from drkit.sources.postgres.kind import Databases
 from drkit.sources.volumes.discover import claim_sources
 from tests.support.kube.api_server import DEPLOYMENTS
@@ -89,7 +89,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
 
 
 def dumps(call: DiscoveryCall) -> list[str]:
-    return [source.name for kind in (Commands(), Databases()) for source in kind.discover(call)]
+    return [source.name for kind in (Commands(), Databases()) for source in discover_kind(kind, call)]
 
 
 def dumped_paths(call: DiscoveryCall) -> dict[str, Any]:

@@ -122,11 +122,6 @@ def test_plan_warns_of_a_health_check_that_the_firewall_would_block(ports: list[
     assert sum("the health check will fail" in warning for warning in warnings) == is_closed
 
 
-def test_user_may_accept_servers_without_a_firewall(api: HetznerStandIn) -> None:
-    desired = requested_resources(without_firewall(api), allow_no_firewall=True)
-    assert (desired.firewalls, {server.firewalls for server in desired.servers}) == ((), {()})
-
-
 def test_old_servers_keep_their_access_and_teardown_reverts(api: HetznerStandIn, provider: HetznerProvider) -> None:
     document, old = with_etcd_rule(api)
     desired = requested_resources(

@@ -12,7 +12,6 @@ import pytest
 
 from drkit.browse.diff_points import diff_archives
 from drkit.cluster.kube.api import Object
-from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.clock import SystemClock
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
@@ -108,23 +107,20 @@ def replace_in(sealed: Descriptor, **changed: Any) -> Descriptor:
 
 
 def verify_deep(site: ClusterSite) -> tuple[list[str], list[str]]:
-    """Run a deep verification against the API; return the checked items and the problems."""
+    """Run a deep verification; return the checked items and the problems."""
     vaults = {"cluster": site.vault}
     work = start_verification(site.config, vaults)
-    work.verify_by_restore(select_newest(site.points().points), connect(site.api.access))
+    work.verify_by_restore(select_newest(site.points().points))
     return [item.subject for item in work.findings.items], work.findings.problems
 
 
 def test_deep_verification_opens_the_archives(site: ClusterSite) -> None:
-    """Every object and the topology are read and compared; an object that an API refuses is a finding."""
+    """Every object and the topology are read and compared."""
     sealed = site.backup(topology=True)
     assert verify_deep(site) == ([f"point {sealed.id}", "manifests", "topology"], [])
     (point,) = site.points().points
     assert point.verified is not None
     assert point.verified.level == "restored"
-    site.api.fail("/configmaps/hours", status=422, times=1)
-    (problem,) = verify_deep(site)[1]
-    assert "refuses v1/configmaps shop/hours" in problem
 
 
 class Tomorrow(SystemClock):

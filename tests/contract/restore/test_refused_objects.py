@@ -122,10 +122,9 @@ def test_cluster_of_a_given_up_database_gets_one_try(site: ClusterSite) -> None:
         assert [item[:2] for item in work.unrestored] == [(load.source, reason)]
 
 
-@pytest.mark.parametrize("strict", [True, False])
-def test_refused_cluster_stops_a_strict_restore_and_a_switch_off(site: ClusterSite, *, strict: bool) -> None:
+def test_refused_cluster_stops_a_switch_off(site: ClusterSite) -> None:
     _add_refused_cluster(site)
-    with restoring(site, strict=strict, switch_off=not strict) as work, pytest.raises(RestoreFailed, match="invalid"):
+    with restoring(site, switch_off=True) as work, pytest.raises(RestoreFailed, match="invalid"):
         work.run(RecreateCluster(cluster=Ref("shop", "db")))
 
 

@@ -17,7 +17,6 @@ from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
 from drkit.cluster.kube.restorable import SKIPPED_KINDS, without_cluster_ip
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects import apply_order
-from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.export import manifest_path
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.selection import spool_objects
@@ -198,7 +197,7 @@ def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: Htt
     until(lambda: not api.discover().failed, every=0.5)
 
 
-def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpApi, sandbox: Sandbox) -> None:
+def test_large_objects_and_unusual_names_can_be_exported(api: HttpApi, sandbox: Sandbox) -> None:
     role: Object = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "rules": []}
     names = [
         f"{sandbox.prefix}:a:B",
@@ -233,9 +232,6 @@ def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpAp
         ]
         assert sorted(obj["metadata"]["name"] for obj in created if obj["kind"] == "ClusterRole") == sorted(names)
         assert len([obj for obj in created if len(str(obj)) > 1_000_000]) == 6
-
-        dry_run = dry_run_objects(api, [(kind, obj) for kind, obj in exported.manifests if _in_sandbox(sandbox, obj)])
-        assert (dry_run.refused, dry_run.skipped) == ((), ())
     finally:
         sandbox.clear([*unusual_roles, namespace])
 
@@ -243,13 +239,6 @@ def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpAp
 def _in_sandbox(sandbox: Sandbox, obj: Object) -> bool:
     metadata = obj["metadata"]
     return bool(metadata["name"].startswith(sandbox.prefix) or metadata.get("namespace") == sandbox.namespace)
-
-
-def test_cluster_accepts_its_own_export_in_a_dry_run(api: HttpApi) -> None:
-    dry_run = dry_run_objects(api, export(api).manifests)
-    assert dry_run.refused == ()
-    assert dry_run.skipped == ()
-    assert dry_run.accepted > 100
 
 
 _SAMPLE = frozenset({"docfast", "postgres"})

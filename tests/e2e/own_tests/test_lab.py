@@ -1,4 +1,4 @@
-"""The example in ``chaos/``, on the lab as a container of testcontainers."""
+"""The example in ``chaos/``, on a disposable lab."""
 
 from __future__ import annotations
 
@@ -16,18 +16,17 @@ from tests.support.user_tests import start_pytest
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 _LAST_LINE_OF_FIXTURE = "        yield lab.config\n"
-_USE_THE_CONTAINER = """\
+_USE_THE_LAB = """\
         import socket
-        assert b"agent-2" in lab.exec(["k3s", "kubectl", "get", "nodes"]).output
         assert lab.kubeconfig.exists()
-        socket.create_connection((lab.get_container_host_ip(), lab.get_exposed_port(80))).close()
+        socket.create_connection((lab.address, 80)).close()
 """
 
 
 def test_example_passes_and_removes_its_lab(tmp_path: Path, lab_user: LabUser, docker_engine: DockerClient) -> None:
     example = (ROOT / "chaos/test_example.py").read_text()
     assert _LAST_LINE_OF_FIXTURE in example
-    code = example.replace(_LAST_LINE_OF_FIXTURE, _USE_THE_CONTAINER + _LAST_LINE_OF_FIXTURE)
+    code = example.replace(_LAST_LINE_OF_FIXTURE, _USE_THE_LAB + _LAST_LINE_OF_FIXTURE)
     labs_before = set(containers.list_labs(docker_engine))
 
     result = finish(start_pytest(tmp_path, code, env=lab_user.env()), COLD_START_SECONDS)

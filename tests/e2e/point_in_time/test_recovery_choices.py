@@ -25,6 +25,7 @@ from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.streams import configured_streams
 from drkit.sources.postgres.wal.verification import verify_time
 from drkit.steps.request import RestoreRequest
+from drkit.steps.survey import Survey
 from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
 from tests.support.waiting import until
 
@@ -144,7 +145,10 @@ def test_an_undo_reaches_the_lost_server_and_ends_the_alarm(history: ServerHisto
     history.start(history.initdb())
     history.create("shop")
     history.back_up()
-    assert history.restored(recreated, is_before_loss=True) == [0, 1]
+    request = RestoreRequest(only=("database/shop",), at=recreated)
+    catalog = history.site.read_catalog()
+    with closing(PointInTimeRecovery(history.archive, catalog, request, survey=Survey(is_before_loss=True))) as undo:
+        assert undo.describe()  # without the survey, this raises that the WAL ends earlier
 
     history.wal.settle_undo({"database/another"}, into_new_servers=True)
     assert history.wal.changed_histories()

@@ -16,7 +16,15 @@ from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore import roles as restore_roles
-from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, create_roles, start_server
+from tests.support.postgres.dump_routes import (
+    NAME,
+    CaseServer,
+    assert_reported,
+    back_up,
+    create_roles,
+    fail_on_refusal,
+    start_server,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +50,9 @@ def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, 
     source.create("create role clerk valid until '2027-11-01'; alter role all set datestyle = 'SQL, DMY'")
     access = source.access(route)
     dumped = access.globals() if isinstance(access, DatabaseInPod) else roles.dump_globals(access.dsn, ())
-    restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None)
+    restore_roles.create_roles(
+        NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None, fail_on_refusal
+    )
     query = "select rolvaliduntil = '2027-11-01' from pg_roles where rolname = 'clerk'"
     assert target.sql(query, "postgres") == [(True,)]
 

@@ -13,7 +13,7 @@ from drkit.sources.postgres import roles
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.restore.roles import create_roles
-from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
+from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, fail_on_refusal, start_server
 from tests.support.postgres.stored_dumps import FixedDestination
 
 pytestmark = pytest.mark.slow
@@ -49,7 +49,9 @@ def restore_roles(source: CaseServer, target: CaseServer, *, is_new_server: bool
     script = roles.dump_globals(source.postgres.dsn(NAME), ()).sql.decode()
     pod = target.access("pod")
     assert isinstance(pod, DatabaseInPod)
-    create_roles(FixedDestination(pod), script, None, warn=warnings.append, is_new_server=is_new_server)
+    create_roles(
+        FixedDestination(pod), script, None, fail_on_refusal, warn=warnings.append, is_new_server=is_new_server
+    )
     return warnings
 
 

@@ -18,6 +18,7 @@ from drkit.sources.postgres.restore.target_database import TargetDatabase
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
+from tests.support.postgres.dump_routes import fail_on_refusal
 from tests.support.postgres.schemas import COMPLEX_SCHEMA
 from tests.support.postgres.stored_dumps import ARCHIVE, FixedDestination, SilentTask, dump_to_vault
 from tests.support.streams import stream
@@ -236,8 +237,8 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(local_pod: L
     restore.sql("postgres", f"create role {existing_role} nologin")
 
     try:
-        assert roles.create_roles(restore.target_database.destination, script, None) == [names[0]]
-        assert roles.create_roles(restore.target_database.destination, script, None) == []
+        assert roles.create_roles(restore.target_database.destination, script, None, fail_on_refusal) == [names[0]]
+        assert roles.create_roles(restore.target_database.destination, script, None, fail_on_refusal) == []
 
         stored = "select rolpassword from pg_authid where rolname = 'pod role ''ä'' \"x\"'"
         assert restore.sql("postgres", stored) == VERIFIER

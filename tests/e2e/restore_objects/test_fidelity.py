@@ -13,7 +13,6 @@ import pytest
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
-from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.restore.apply import ObjectsRefused, apply
 from drkit.sources.objects.restore.selection import parse_selector, select_objects, spool_objects
 from drkit.sources.objects.restore.verification import verify_objects
@@ -290,10 +289,6 @@ def test_comparison_reports_exactly_the_unrestorable_fields(exported: Exported, 
         "urgent": {"spec.priority", "spec.priorityClassName"},
         "taken": {"spec.clusterIP", "spec.clusterIPs[0]", "spec.ports[0].nodePort", "spec.healthCheckNodePort"},
     }
-
-
-def test_dry_run_does_not_reject_what_a_restore_can_create(exported: Exported, old_cluster: Plane) -> None:
-    assert dry_run_objects(old_cluster.api, exported.manifests).refused == ()
 
 
 def test_pod_security_is_not_lifted_for_controllers(exported: Exported, new_cluster: Plane) -> None:

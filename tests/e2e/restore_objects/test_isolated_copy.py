@@ -55,17 +55,15 @@ def lab(lab_user: LabUser) -> Iterator[dict[str, Any]]:
         lab_user.run("down", name=name)
 
 
-def test_not_even_the_first_packet_leaves_a_copy_unless_it_is_opened(lab: dict[str, Any], site: Site) -> None:
+def test_not_even_the_first_packet_leaves_a_copy(lab: dict[str, Any], site: Site) -> None:
     server = lab["nodes"][0]
 
     def kubectl(command: str, stdin: str = "") -> str:
         argv = ["docker", "exec", "-i", server["container"], "k3s", "kubectl", *command.split()]
         return subprocess.check_output(argv, input=stdin, text=True)
 
-    def copy_to(namespace: str, *options: str) -> None:
-        result = site.run(
-            "restore", "--to=here", "--only=manifests/mailer", f"--namespace=mailer={namespace}", *options
-        )
+    def copy_to(namespace: str) -> None:
+        result = site.run("restore", "--to=here", "--only=manifests/mailer", f"--namespace=mailer={namespace}")
         assert "differs from the backup" not in result.out + result.err
         kubectl(f"-n {namespace} rollout status --timeout=180s deployment")
 
@@ -79,13 +77,13 @@ def test_not_even_the_first_packet_leaves_a_copy_unless_it_is_opened(lab: dict[s
         back_up_objects(site, lab)
 
         copy_to("mailer-closed")
-        copy_to("mailer-open", "--open-network")
 
-        assert set(received(listener)) == {"mailer", "mailer-open"}
+        assert set(received(listener)) == {"mailer"}
 
     assert kubectl("-n mailer-closed exec deployment/mailer -- getent hosts kubernetes.default.svc")
     assert "isolation-test" not in kubectl("get pods,networkpolicies --all-namespaces")
 
+    kubectl("create -f -", APPLICATION.substitute(image=image, host=host, port=port).replace("mailer", "mailer-open"))
     refused = site.run("restore", "--to=here", "--only=manifests/mailer", "--namespace=mailer=mailer-open", expect=None)
     assert "mailer-open/open could open the copy" in refused.err
 

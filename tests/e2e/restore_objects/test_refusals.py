@@ -16,8 +16,7 @@ def test_commands(site: Site, database: Callable[..., str], absent_database: Cal
     refused_table = "create domain pg_catalog.only_here as int; create table odd as select 1::only_here;"
     site.write({"shop": database(refused_table + CASES["foreign_key_violation"])}, targets={"shop": absent_database()})
     site.run("backup")
-    assert "PostgreSQL refused" in site.run("restore", "--to", "spare", "--strict", expect=1).err
-    partial = site.run("restore", "--to", "spare", "--resume", "--allow-data-loss", expect=3)
+    partial = site.run("restore", "--to", "spare", expect=3)
     assert "VALIDATE CONSTRAINT invoice_customer_fkey" in partial.out
     assert "rows of public.odd" in partial.out
     table = ("undo", "database/shop:public.invoice")

@@ -115,13 +115,21 @@ def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBacku
     return CaseBackup(entry, DumpOrigin(vault, staging, SilentTask()))
 
 
+def fail_on_refusal(refused: object) -> None:
+    raise AssertionError(f"PostgreSQL refused {refused}")
+
+
 def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> list[str]:
     """Create the roles of the source that the backup needs, and return the warnings."""
     warnings: list[str] = []
     script = roles.dump_globals(source.postgres.dsn(NAME), ()).sql
     destination = backup.target(access).destination
     restore_roles.create_roles(
-        destination, script.decode(errors="replace"), backup.entry.details["roles"], warn=warnings.append
+        destination,
+        script.decode(errors="replace"),
+        backup.entry.details["roles"],
+        fail_on_refusal,
+        warn=warnings.append,
     )
     return warnings
 

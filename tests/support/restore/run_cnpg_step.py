@@ -31,6 +31,7 @@ from drkit.vault.points.catalog import open_descriptor, read_catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import select_newest
 from drkit.vault.site import open_site
+from tests.support.postgres.dump_routes import fail_on_refusal
 
 DATABASE_STEPS: dict[str, Callable[[TargetDatabase], Any]] = {
     "create": lambda target: load_and_verify.create_database(target).warnings,
@@ -82,7 +83,7 @@ class RestoreSteps:
         blocks: list[bytes] = []
         stream_archive(self._vault(source), source, blocks.append)
         destination = PrimaryDestination(self.kube, self.cluster, "postgres", application_name(self.restore))
-        return restore_roles.create_roles(destination, b"".join(blocks).decode(), None)
+        return restore_roles.create_roles(destination, b"".join(blocks).decode(), None, fail_on_refusal)
 
     def owners(self) -> Any:
         """Make the new Cluster the owner of its Secrets."""

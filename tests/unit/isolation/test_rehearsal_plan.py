@@ -49,14 +49,11 @@ def test_rules_precede_k3s_and_the_proof_precedes_all_data(mode: str) -> None:
     assert {"postgres postgres/main-db", "open-gate"} <= steps_after(plan, "prove-isolation network-plugin")
 
 
-def test_copy_gets_no_object_before_its_proof_unless_it_is_opened() -> None:
-    def first_need(*, open_network: bool) -> tuple[str, ...]:
-        names = (("a", "b"),)
-        plan = reference_plan("", only=("manifests",), objects=("a",), namespaces=names, open_network=open_network)
-        return next(step.needs for step in plan.steps if step.id == "objects apply")
+def test_copy_gets_no_object_before_its_proof() -> None:
+    plan = reference_plan("", only=("manifests",), objects=("a",), namespaces=(("a", "b"),))
 
-    assert first_need(open_network=False) == ("isolate-copy",)
-    assert first_need(open_network=True) == ("open-copy",)
+    (apply,) = (step for step in plan.steps if step.id == "objects apply")
+    assert apply.needs == ("isolate-copy",)
 
 
 def test_storage_outside_the_nodes_becomes_local_path_with_enough_room() -> None:

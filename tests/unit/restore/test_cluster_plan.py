@@ -210,7 +210,7 @@ def test_request_and_details_survive_the_journal(plan: RestorePlan) -> None:
 
 def test_journal_with_an_unknown_option_is_not_resumed() -> None:
     path = write_journal(make_plan()).path
-    path.write_text(path.read_text().replace('"strict"', '"of_a_later_version"'))
+    path.write_text(path.read_text().replace('"no_save"', '"of_a_later_version"'))
     with pytest.raises(PreflightFailed, match="another version"):
         read_history(path)
 

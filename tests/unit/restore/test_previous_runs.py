@@ -26,7 +26,9 @@ def previous_restore(name: str, *statuses: RunStatus, builds: bool = True, expir
         plan=from_document(PlanSummary, to_document(plan)),
         statuses=frozenset(statuses),
         completed_steps=frozenset(),
-        recovered_points=(),
+        results={},
+        old_records=(),
+        last_active=None,
     )
 
 
@@ -74,7 +76,7 @@ def test_selection_of_resumable_removable_and_blocking_restores(
     assert name(find_conflicting(newest_first)) == conflicting
 
 
-@pytest.mark.parametrize("renamed", ["step_runner", "RecoveredPoints", "old_is_dead"])
+@pytest.mark.parametrize("renamed", ["FakeStep", "RecoveredPoints", "old_is_dead"])
 def test_restore_of_another_version_keeps_its_points_and_can_be_removed(renamed: str) -> None:
     plan = make_plan(FakeStep(name="a"), expires="2026-03-01T12:00:00Z")
     plan = plan.replace(machines=(MACHINE,), sources=(PlannedSource("database/a", "stored", 0, 0),))

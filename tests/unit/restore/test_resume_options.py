@@ -47,9 +47,8 @@ def test_only_a_new_takeover_is_checked_and_confirmed(option: str, monkeypatch: 
 
 
 def test_accepting_a_failed_recovery_accepts_no_later_failure(execute: Mock) -> None:
-    _resume(make_plan(strict=True).replace(is_provisional=True), allow_data_loss=True)
+    _resume(make_plan().replace(is_provisional=True), allow_data_loss=True)
     (plan,) = execute.call_args.args
-    assert plan.request.strict
     assert not plan.request.accept_failures
 
 

@@ -125,7 +125,7 @@ def test_plan_round_trips_through_json(steps: tuple[Step, ...]) -> None:
     assert from_document(RestorePlan, json.loads(json.dumps(to_document(plan)))) == plan
 
 
-@pytest.mark.parametrize("renamed", ["entry", "class", "name", "FakeStep", "step_runner"])
+@pytest.mark.parametrize("renamed", ["entry", "class", "name", "FakeStep"])
 def test_journal_of_another_version_is_refused(renamed: str) -> None:
     path = write_journal(_plan(_step("a"))).path
     path.write_text(path.read_text().replace(renamed, "unknown"))

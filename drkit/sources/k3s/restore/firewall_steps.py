@@ -112,15 +112,14 @@ def _warn_of_ipv6(draft: PlanDraft) -> None:
     if not any(fields.at(server, "public_net", "ipv6") for server in old_servers):
         return
 
-    if draft.target.allow_no_firewall:
-        effect = "as before, every port is public over IPv6"
-    else:
-        effect = f"drkit adds {local_firewall.IPV6_UNIT}, which admits TCP to SSH, 80, 443 and the node ports"
-    draft.warn(f"hetzner-k3s's local firewall filters only IPv4: {effect}")
+    draft.warn(
+        f"hetzner-k3s's local firewall filters only IPv4: drkit adds {local_firewall.IPV6_UNIT},"
+        " which admits TCP to SSH, 80, 443 and the node ports"
+    )
 
 
 def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None:
-    """Tell the user which machines end up with drkit's own firewall, or with none."""
+    """Tell the user which machines end up with drkit's own firewall."""
     unprotected, ports, _ = _preview_own_firewall(draft)
     if has_local_firewall:
         etcd_machines = [member.name for member in draft.etcd_members if member.role == "etcd"]
@@ -130,10 +129,6 @@ def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None
 
     names = join_truncated(unprotected, _MAX_NAMES)
     section = f"targets.{draft.request.target}"
-    if draft.target.allow_no_firewall:
-        draft.warn(f"no firewall for {names} ({section}.allow_no_firewall): API, kubelet and etcd will be public")
-        return
-
     if hetzner_resources(draft.topology, "servers"):
         reason = "the old machines had none at Hetzner"
     else:
@@ -252,11 +247,8 @@ def _report_query_problem(call: StepCall, url: str, problem: str) -> None:
 
     retry = (
         f"correct that server, or its address and token in {local_firewall.SCRIPT};"
-        f" run on every node: {_setup_command(call)}"
+        f" run on every node: {_setup_command()}; then take drkit's firewall off them at Hetzner"
     )
-    if not call.context.target.allow_no_firewall:
-        retry += "; then take drkit's firewall off them at Hetzner"
-
     call.partial("the local firewall", reason=reason, retry=retry)
 
 
@@ -301,14 +293,11 @@ class StartLocalFirewall(MachineStep):
             )
 
         if _local_firewall_works(call):
-            install_k3s.run_script(node, _setup_command(call), deadline=_SETUP_SECONDS)
+            install_k3s.run_script(node, _setup_command(), deadline=_SETUP_SECONDS)
 
 
-def _setup_command(call: StepCall) -> str:
-    units = local_firewall.UNIT
-    if not call.context.target.allow_no_firewall:
-        units += f" {local_firewall.IPV6_UNIT}"
-
+def _setup_command() -> str:
+    units = f"{local_firewall.UNIT} {local_firewall.IPV6_UNIT}"
     return f"{local_firewall.SCRIPT} setup && systemctl enable --quiet {units} && systemctl restart {units}"
 
 

@@ -9,7 +9,6 @@
 ``draft.add`` returns the id of the added step, and takes the ids of the steps that it waits for. Variables such as
 ``marked``, ``prepared`` and ``started`` hold these ids. A ``datastore`` of None stands for mode ``manifests``.
 
-The planner calls one ``Restorer`` for each kind of source. ``NodeRestorer``, that of ``server-files``, adds all steps.
 The policy ``isolates_workloads`` is that of a rehearsal.
 """
 
@@ -19,20 +18,18 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from drkit.cluster import node_pools
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.fields import parse_version
 from drkit.cluster.topology import (
-    ClusterTopology,
     recorded_pools,
 )
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.config.sections import Server
-from drkit.interfaces.extraction import ExtractCall
-from drkit.interfaces.restorer import Restorer
+from drkit.sources.images.steps import plan_staged_images
 from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, ServerFilesDetails
 from drkit.sources.k3s.etcd_hosts.steps import (
     InstallEtcd,
@@ -59,12 +56,10 @@ from drkit.sources.k3s.restore.node_steps import (
     StartK3sServer,
 )
 from drkit.sources.k3s.restore.pod_routes import RoutePods, needs_pod_routes
-from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet, StartWireguard
 from drkit.sources.k3s.sealed_stores import name_sealed_stores
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.gate.admission_policy import OLDEST_KUBERNETES
-from drkit.sources.objects.gate.live_steps import plan_gate
 from drkit.sources.objects.gate.rebuild_steps import CloseGate, OpenGate
 from drkit.steps.base import Step
 from drkit.steps.plan_contents import PlannedMachine
@@ -72,9 +67,6 @@ from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import RestoreMode
 from drkit.target.infrastructure import SSH, provider_name
 from drkit.target.machines import assign_old_nodes, machine_step_id
-from drkit.vault.base import Vault
-from drkit.vault.points.archive_reader import open_checked, read_json_archive
-from drkit.vault.points.descriptor import SourceEntry
 
 _log = logging.getLogger(__name__)
 
@@ -84,89 +76,43 @@ class _OldNodeNames(NamedTuple):
     agents: list[str]
 
 
-class DatastoreRestorer(Restorer):
-    """The datastore is restored as a part of the first k3s server; see ``NodeRestorer``."""
+def plan_nodes(draft: PlanDraft) -> None:
+    """Add the steps for all machines, including those whose files were not backed up."""
+    datastore = None
+    if draft.mode is RestoreMode.ETCD:
+        datastore = DatastoreDetails.of(draft.sources[DATASTORE]).datastore
 
-    rebuilds = RestoreMode.ETCD
-    needs_rebuild = True
+    draft.machines = _choose_machines(draft)
+    first_server = draft.machines[0]
+    _check_failover_placement(draft)
+    file_sources = {machine: _choose_file_source(draft, machine) for machine in draft.machines}
 
-    def can_be_isolated(self, source: SourceEntry) -> bool:
-        return DatastoreDetails.of(source).datastore in {DatastoreType.EMBEDDED_ETCD, DatastoreType.SQLITE}
+    if datastore:
+        draft.used_sources += [source.name for source in draft.of_kind(ETCD_HOST)]
+        _check_server_count(draft, datastore)
+        _check_token(draft, file_sources[first_server])
+    if datastore is DatastoreType.EXTERNAL_ETCD:
+        draft.etcd_members = choose_etcd_members(draft)
 
+    name_the_rest(draft, file_sources)
+    name_sealed_stores(draft)
+    name_pinned_workloads(draft)
+    prepared = _prepare_machines(draft, file_sources)
+    if draft.policies.isolates_workloads:
+        isolated = draft.add(RestorePhase.NODES, IsolateMachines(), *prepared.values())
+        prepared = dict.fromkeys(prepared, isolated)
 
-class TopologyRestorer(Restorer):
-    """The topology needs no step: it tells the other steps what to create."""
+    started = _start_first_server(draft, datastore, prepared[first_server])
+    joined = _join_nodes(draft, datastore, started, prepared)
+    labeled = draft.add(RestorePhase.NODES, LabelNodes(), *joined)
+    if draft.policies.isolates_workloads:
+        _plan_proof(draft, labeled)
 
-    describes_cluster = True
-    needs_rebuild = True
-
-    def plan(self, draft: PlanDraft) -> None:
-        draft.used_sources += [source.name for source in draft.of_kind("topology")]
-
-    def complete_partial(self, draft: PlanDraft) -> None:
-        if draft.request.refill:  # each attempt checks that the old nodes are dead
-            self.plan(draft)
-
-    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> ClusterTopology:
-        return cast("ClusterTopology", read_json_archive(vaults, source))
-
-
-class MachineRestorer(Restorer):
-    """Extracts the files of a node or of an etcd member. It plans nothing: ``NodeRestorer`` does that for both."""
-
-    describes_cluster = True
-    needs_rebuild = True
-    unpacks = True
-
-    def extract(self, extraction: ExtractCall) -> None:
-        with extraction.directory() as directory, open_checked(extraction.vault, extraction.source) as reader:
-            unpack_node_files(reader, directory)
-
-
-class NodeRestorer(MachineRestorer):
-    """Plans all machines, including those whose files were not backed up."""
-
-    def plan(self, draft: PlanDraft) -> None:
-        datastore = None
-        if draft.mode is RestoreMode.ETCD:
-            datastore = DatastoreDetails.of(draft.sources[DATASTORE]).datastore
-
-        draft.machines = _choose_machines(draft)
-        first_server = draft.machines[0]
-        _check_failover_placement(draft)
-        file_sources = {machine: _choose_file_source(draft, machine) for machine in draft.machines}
-
-        if datastore:
-            draft.used_sources += [source.name for source in draft.of_kind(ETCD_HOST)]
-            _check_server_count(draft, datastore)
-            _check_token(draft, file_sources[first_server])
-        if datastore is DatastoreType.EXTERNAL_ETCD:
-            draft.etcd_members = choose_etcd_members(draft)
-
-        name_the_rest(draft, file_sources)
-        name_sealed_stores(draft)
-        name_pinned_workloads(draft)
-        prepared = _prepare_machines(draft, file_sources)
-        if draft.policies.isolates_workloads:
-            isolated = draft.add(RestorePhase.NODES, IsolateMachines(), *prepared.values())
-            prepared = dict.fromkeys(prepared, isolated)
-
-        started = _start_first_server(draft, datastore, prepared[first_server])
-        joined = _join_nodes(draft, datastore, started, prepared)
-        labeled = draft.add(RestorePhase.NODES, LabelNodes(), *joined)
-        if draft.policies.isolates_workloads:
-            _plan_proof(draft, labeled)
-
-        plan_autoscaler(draft)
-        opened = draft.add(RestorePhase.RELEASE, OpenGate(rehearsal_expires=draft.request.expires))
-        if not draft.policies.isolates_workloads:
-            draft.add(RestorePhase.RELEASE, EnableManifests(), opened)
-
-    def complete_partial(self, draft: PlanDraft) -> None:
-        plan_gate(draft)
-
-    def node_of(self, source: SourceEntry) -> str:
-        return source_node(source.name)
+    plan_staged_images(draft)
+    plan_autoscaler(draft)
+    opened = draft.add(RestorePhase.RELEASE, OpenGate(rehearsal_expires=draft.request.expires))
+    if not draft.policies.isolates_workloads:
+        draft.add(RestorePhase.RELEASE, EnableManifests(), opened)
 
 
 def _plan_proof(draft: PlanDraft, labeled: str) -> None:

@@ -19,6 +19,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from drkit.cluster import k3s
+from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import (
     ClusterTopology,
@@ -31,6 +32,7 @@ from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdMachineDe
 from drkit.sources.k3s.etcd_hosts.settings import RestoredEtcd, ensure_authority
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.network import tailscale
+from drkit.sources.k3s.network.cni_settings import is_cni_object, with_cni_patch
 from drkit.sources.k3s.network.wireguard import CONFIG_PATH, MeshInterface, mesh_files, rewrite_mesh, tunnel_addresses
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import (
@@ -49,6 +51,7 @@ from drkit.steps.results import StepResult
 from drkit.target.admin_api import ConfiguredApi
 from drkit.target.infrastructure import SharedResources
 from drkit.target.machines import NewNode, TargetMachines, ip_family
+from drkit.target.readdressing import ReaddressingStep
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 
@@ -79,7 +82,7 @@ class MachineStep(Step):
         return call.context.shared(NodeSetups).for_node(self.machine.name)
 
 
-class WriteNodeFiles(MachineStep):
+class WriteNodeFiles(MachineStep, ReaddressingStep):
     """Configures k3s. ``source`` has the files of the old node or of a template, and is empty if there are none."""
 
     action = "files"
@@ -90,6 +93,16 @@ class WriteNodeFiles(MachineStep):
 
     def describe(self) -> str:
         return f"copy token, {self.title}" if self.with_token else f"copy {self.title}"
+
+    def new_addresses(self, context: RestoreContext) -> Mapping[str, str]:
+        return context.shared(NodeSetups).host_addresses()
+
+    def move_pod_network(self, context: RestoreContext, obj: Object) -> Object:
+        if not is_cni_object(obj):
+            return obj
+
+        replace_network = context.shared(NodeSetups).rebuild_settings().replace_network
+        return with_cni_patch(obj, replace_network, context.restore_id)
 
     @classmethod
     def prefetch(cls, context: RestoreContext) -> None:

@@ -104,7 +104,7 @@ def _find_readers(context: RestoreContext, differences: Iterable[Difference]) ->
 
 def _find_key_holders(context: RestoreContext, cluster: ClusterPods) -> set[Ref]:
     """Return the accounts that may have generated the keys of a refill. sealed-secrets lists them when it starts."""
-    if not context.request.refill:
+    if not context.policies.fills_new_cluster:
         return set()
 
     objects = context.shared(BackedUpObjects).load()
@@ -200,7 +200,7 @@ class CheckApplications(Step):
                 retry=f"kubectl logs -n {workload.namespace} {workload.name.lower()}",
             )
 
-        has_traffic = not call.context.request.refill
+        has_traffic = not call.context.policies.fills_new_cluster
         if has_traffic and not unready:
             namespaces = {*call.context.plan.namespaces, *(workload.namespace for workload in workloads)}
             _check_sites(call, _sites_of(namespaces, call.context.config.health, read_routes(api)))

@@ -27,7 +27,7 @@ def require_no_held_claims(context: RestoreContext, namespaces: Collection[str])
     selectors = [f"{MANIFESTS_SOURCE}/{claim.namespace}/PersistentVolumeClaim/{claim.name}" for claim in held]
 
     for claim, volume in held.items():
-        is_kept = context.request.found_for(f"volumes/{claim}").old_volume == volume
+        is_kept = context.survey.data_of(f"volumes/{claim}").old_volume == volume
         if not is_kept:
             raise PreflightFailed(
                 f"the claim {claim} is being deleted, and would be gone if its pod were stopped",

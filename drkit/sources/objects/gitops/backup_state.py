@@ -8,11 +8,12 @@ from drkit.sources.objects.restore.backed_up_objects import read_objects
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE
 from drkit.steps.base import RestoreContext
 from drkit.steps.request import LATEST, RestoreRequest
+from drkit.steps.survey import Survey
 
 
-def is_earlier_time(request: RestoreRequest) -> bool:
+def is_earlier_time(request: RestoreRequest, survey: Survey) -> bool:
     """Return whether the user has asked for the state of a time or a point, rather than for the newest one."""
-    has_time = request.at is not None and not request.is_before_loss
+    has_time = request.at is not None and not survey.is_before_loss
     return has_time or request.point != LATEST
 
 

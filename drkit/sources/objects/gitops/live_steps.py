@@ -271,8 +271,8 @@ def _read_state(context: RestoreContext) -> GitState:
         live={key: reconciler for key, reconciler in all_live.items() if cluster.has_namespace(key.namespace)},
         changes=list(_find_changes(context)) if uses_git else [],
         waiting=list(_find_waiting(context)),
-        is_earlier_time=is_earlier_time(context.request),
-        follows_git=context.request.refill is not None,
+        is_earlier_time=is_earlier_time(context.request, context.survey),
+        follows_git=context.policies.follows_git,
     )
 
 

@@ -30,7 +30,7 @@ def plan_for_rebuild(draft: PlanDraft) -> None:
 
     # The sources that describe the cluster follow one point, which --take can choose through either of these.
     takes_cluster = not {MANIFESTS_SOURCE, "datastore"}.isdisjoint(dict(draft.request.take))
-    holds_all = is_earlier_time(draft.request) or takes_cluster
+    holds_all = is_earlier_time(draft.request, draft.survey) or takes_cluster
 
     draft.add(RestorePhase.OWNERS, PrepareReconcilers(holds_all=holds_all))
     _add_last(draft, ResumeUnchanged())

@@ -20,10 +20,13 @@ from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 
 
-def plan_record(draft: PlanDraft) -> None:
+def plan_refill(draft: PlanDraft) -> None:
     """Add both steps to the plan of a refill."""
     applications = draft.cluster_backup.applications if draft.cluster_backup else ()
     names = sorted({name for application in applications for name in application.public_names})
+
+    # Each attempt checks that the old nodes are dead.
+    draft.used_sources += [source.name for source in draft.of_kind("topology")]
 
     draft.add(RestorePhase.NODES, BeginRefill())
     draft.add(RestorePhase.HANDOVER, FinishRefill(public_names=tuple(names)))

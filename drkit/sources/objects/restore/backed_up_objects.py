@@ -13,9 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common.values import Ref
-from drkit.sources.k3s.network.cni_settings import is_cni_object, with_cni_patch
 from drkit.sources.k3s.restore import stale_objects
-from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
@@ -40,6 +38,7 @@ from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.admin_api import AdminApi
 from drkit.target.live_objects import MissingFromBackup
 from drkit.target.machines import TargetMachines
+from drkit.target.readdressing import ReaddressingStep
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
@@ -71,7 +70,7 @@ def selected_namespaces(request: RestoreRequest) -> list[str]:
 
 def entire_namespaces(request: RestoreRequest) -> list[str]:
     """Return the original names of the namespaces that are selected with all their objects, sorted."""
-    if request.refill:  # it selects only what Git and the installer do not have
+    if request.policies.follows_git:
         return []
 
     selectors = map(parse_selector, object_selectors(request))
@@ -101,13 +100,12 @@ class BackedUpObjects:
         self._vaults = context.vaults
         self._sources = context.sources
         self._stack = context.stack
-        self._refill = context.request.refill
+        self._refill = context.survey.refill
         self._admin_api = context.shared(AdminApi) if self._refill else None
         self._selectors = tuple(map(parse_selector, object_selectors(context.request)))
         self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
         """A map from old to new namespace names."""
         self._is_copy = bool(self.namespaces) and not context.plan.mode.is_rebuild
-        self._is_open = context.request.open_network
         self.copy_filter = CopyFilter(self.namespaces)
         """Knows what a copy beside its original does not get. Valid after ``load``."""
         self.chart_versions = ChartVersions()
@@ -195,7 +193,7 @@ class BackedUpObjects:
             objects = self._select(objects)
         if self._is_copy:
             backup_secrets = find_backup_secrets(obj for _, obj in self._read_drkit_candidates())
-            self.copy_filter = CopyFilter(self.namespaces, backup_secrets, is_open=self._is_open)
+            self.copy_filter = CopyFilter(self.namespaces, backup_secrets)
             objects = self.copy_filter(objects)
         if self.namespaces:
             objects = rename_in_objects(objects, self.namespaces)
@@ -240,9 +238,8 @@ def _target_filter(context: RestoreContext) -> Transform:
     successors = context.shared(TargetMachines).successors()  # the name of each new node, by the old one
 
     def move_to_new_nodes(obj: Object) -> Object:
-        if successors and is_cni_object(obj) and not context.request.refill:
-            replace_network = context.shared(NodeSetups).rebuild_settings().replace_network
-            return with_cni_patch(obj, replace_network, context.restore_id)
+        if context.plan.mode.is_rebuild and successors:
+            obj = ReaddressingStep.of(context).move_pod_network(context, obj)
         return stale_objects.move_static_volume(obj, successors=successors)
 
     if context.policies.isolates_workloads:

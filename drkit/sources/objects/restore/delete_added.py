@@ -140,7 +140,7 @@ def describe_kept(item: AddedObject, context: RestoreContext) -> str:
     """Return the warning for an added object that stays, or an empty string for one that is deleted."""
     if item.reason_to_keep:
         return f"{item} was added since the backup, and stays: {item.reason_to_keep}; delete it if you do not need it"
-    if not context.request.deletes_added:
+    if not context.plan.deletes_added:
         return f"{item} was added since the backup, and stays"
     return ""
 

@@ -26,7 +26,6 @@ from drkit.target.live_objects import wait_for_deletions
 
 _POLICIES: Final = api_resource("networking.k8s.io/v1", "networkpolicies", "NetworkPolicy")
 _API_ENDPOINTS: Final = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
-_OPEN_HINT: Final = "if the copy may reach all that the original reaches, repeat the restore with --open-network"
 _LIMITS: Final = (
     f"each pod of the copy gets two sidecars, which give its network policy {DELAY_SECONDS} s to take effect;"
     " the pods still reach the API server, and look names up through the cluster's DNS"
@@ -65,7 +64,7 @@ class IsolateCopy(Step):
         except (RestoreFailed, SourceFailed) as error:
             raise RestoreFailed(
                 f"the isolation is not proved, so nothing was copied: {error.message}",
-                f"the proof needs SSH to all nodes, and a cluster that enforces network policies; {_OPEN_HINT}",
+                "the proof needs SSH to all nodes, and a cluster that enforces network policies",
             ) from error
 
         call.warn(_LIMITS)
@@ -73,18 +72,6 @@ class IsolateCopy(Step):
             call.note(f"{namespace} is isolated; to open it: kubectl delete networkpolicy -n {namespace} {POLICY_NAME}")
 
         return isolated
-
-
-class OpenCopy(Step):
-    """Removes the policy that an earlier restore has given the copy, such as one whose proof has failed."""
-
-    action = "open-copy"
-    title = "leave the copy's network open: its pods can act with the original's credentials"
-    category = StepCategory.OBJECTS
-
-    def run(self, call: StepCall) -> None:
-        for _original, namespace in call.context.request.namespaces:
-            admin_api(call).delete(_POLICIES.object_path(namespace, POLICY_NAME))
 
 
 def _copies_with_pods(context: RestoreContext) -> list[str]:
@@ -95,7 +82,7 @@ def _copies_with_pods(context: RestoreContext) -> list[str]:
 
 def _require_unused(api: KubeApi, namespace: str) -> None:
     policies = {fields.name(policy) for policy in list_items(api, _POLICIES.collection_path(namespace))}
-    hint = f"copy into a new namespace; {_OPEN_HINT}"
+    hint = "copy into a new namespace"
 
     # Policies only add to each other, and another one may select pods that the test pod does not resemble.
     if others := sorted(policies - {POLICY_NAME}):

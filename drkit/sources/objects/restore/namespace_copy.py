@@ -129,14 +129,11 @@ def decide_copy(
     obj: Object,
     names: NamespaceMap,
     backup_secrets: Collection[NamespacedName] = (),
-    *,
-    is_open: bool = False,
 ) -> CopyDecision:
     """Decide about a selected object as the backup has it. The argument is not modified.
 
     Args:
         backup_secrets: the Secrets that drkit's own jobs use.
-        is_open: the copy's network is not isolated.
     """
     is_namespace = (kind.group, kind.kind) == _NAMESPACE
     namespace = fields.name(obj) if is_namespace else fields.namespace(obj)
@@ -152,7 +149,7 @@ def decide_copy(
     if not is_namespace and (refusal := _find_refusal(kind, obj, backup_secrets)):
         return CopyDecision(None, (refusal,))
 
-    if kind.kind == "NetworkPolicy" and not is_open:
+    if kind.kind == "NetworkPolicy":
         return CopyDecision(None, ("it would open the copy's network, because policies only add to each other",))
 
     restrictions: list[_Restriction] = [_without_annotations, _without_tracking_labels]
@@ -175,11 +172,8 @@ def decide_copy(
 class CopyFilter:
     """Applies ``decide_copy`` to a stream of objects, and records how the copy differs from the backup."""
 
-    def __init__(
-        self, names: NamespaceMap, backup_secrets: Collection[NamespacedName] = (), *, is_open: bool = False
-    ) -> None:
+    def __init__(self, names: NamespaceMap, backup_secrets: Collection[NamespacedName] = ()) -> None:
         self._names = names
-        self._is_open = is_open
         self._backup_secrets = backup_secrets
 
         self._objects_by_reason: dict[tuple[str, str], list[str]] = {}
@@ -189,7 +183,7 @@ class CopyFilter:
     def __call__(self, objects: Iterable[TypedObject]) -> Iterator[TypedObject]:
         """Yield what the copy gets. The namespaces are not renamed yet."""
         for kind, obj in objects:
-            decision = decide_copy(kind, obj, self._names, self._backup_secrets, is_open=self._is_open)
+            decision = decide_copy(kind, obj, self._names, self._backup_secrets)
             if decision.reasons and _is_restored(kind, obj):
                 self._record(kind, obj, decision)
             if decision.obj is not None:

@@ -22,9 +22,6 @@ from drkit.interfaces.restorer import Contents, DescriptorReader, Restorer
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import manifest_path
-from drkit.sources.objects.gitops.plan import plan_for_rebuild, plan_for_running_cluster
-from drkit.sources.objects.refill.steps import plan_record
-from drkit.sources.objects.refill.survey import survey_objects
 from drkit.sources.objects.restore.backed_up_objects import (
     entire_namespaces,
     object_selectors,
@@ -34,7 +31,7 @@ from drkit.sources.objects.restore.backed_up_objects import (
 from drkit.sources.objects.restore.confirm_changes import ConfirmChanges
 from drkit.sources.objects.restore.delete_added import DeleteAddedObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
-from drkit.sources.objects.restore.isolate_copy import IsolateCopy, OpenCopy
+from drkit.sources.objects.restore.isolate_copy import IsolateCopy
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, parse_selector, select_objects
 from drkit.sources.objects.restore.steps import (
     ApplyManifests,
@@ -43,10 +40,7 @@ from drkit.sources.objects.restore.steps import (
     RestoreOwners,
     VerifyObjects,
 )
-from drkit.sources.volumes.survivors import OldVolumes
-from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.refill import Refill
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
@@ -61,29 +55,19 @@ class ObjectRestorer(Restorer):
     describes_cluster = True
     unpacks = True
 
-    def survey(self, context: RestoreContext, refill: Refill) -> Refill:
-        return survey_objects(context, refill)
-
     def plan(self, draft: PlanDraft) -> None:
-        if draft.request.refill:
-            plan_record(draft)
-
         if draft.mode is not RestoreMode.ETCD:
             if draft.mode.is_rebuild:
                 draft.add(RestorePhase.OBJECTS, ApplyManifests())
             else:
                 _plan_selected_objects(draft)
-            draft.add(draft.shared(OldVolumes).owners_phase, RestoreOwners())
+            draft.add(RestorePhase.OWNERS, RestoreOwners())
 
         if MANIFESTS_SOURCE in draft.sources:
             draft.add(RestorePhase.HANDOVER, ReturnFields())
 
         if draft.mode.is_rebuild:
             _plan_end_of_rebuild(draft)
-            plan_for_rebuild(draft)
-
-    def complete_partial(self, draft: PlanDraft) -> None:
-        plan_for_running_cluster(draft)
 
     def source_selector(self, selector: str) -> str:
         """Return ``manifests`` for a selector such as ``manifests/shop/Service/web``."""
@@ -168,12 +152,12 @@ def _plan_selected_objects(draft: PlanDraft) -> None:
         draft.namespaces.append(new_names.get(namespace, namespace))
 
     names = [str(selector).removeprefix(f"{MANIFESTS_SOURCE}/") for selector in selectors]
-    if draft.request.refill:
+    if draft.policies.follows_git:
         names = ["what Git and the installer do not have"]
 
     apply_step = ApplySelectedObjects(objects=", ".join(names))
     if new_names:
-        network = draft.add(RestorePhase.OBJECTS, OpenCopy() if draft.request.open_network else IsolateCopy())
+        network = draft.add(RestorePhase.OBJECTS, IsolateCopy())
         draft.add(RestorePhase.OBJECTS, apply_step, network)
         return
 

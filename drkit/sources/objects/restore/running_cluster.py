@@ -181,22 +181,15 @@ def _refuse_deletion_of_volumes(entry: ObjectEntry, desired: Object, live: Objec
 def _selector_to_revert(context: RestoreContext, entry: ObjectEntry) -> str:
     """Return the namespace if the undo makes all of it exact, so that its revert does too, or else the object."""
     namespace = entry.name if entry.kind.kind == "Namespace" else entry.namespace
-    if context.request.deletes_added and namespace in entire_namespaces(context.request):
+    if context.plan.deletes_added and namespace in entire_namespaces(context.request):
         return f"{MANIFESTS_SOURCE}/{namespace}"
     return entry.selector
 
 
-def list_attempts(api: KubeApi, call: StepCall, transform: Transform) -> dict[str, tuple[str, ...]]:
+def list_attempts(call: StepCall, transform: Transform) -> dict[str, tuple[str, ...]]:
     """Return ``AppliedObjects.attempted`` before the objects are applied, and warn about their passwords."""
-    objects = call.context.shared(BackedUpObjects).load()
-    components = readiness.read_k3s_components(api)
-
     attempts: dict[str, tuple[str, ...]] = {}
-    for entry, live, _paths in find_final_differences(call):
-        desired = objects.load(entry)
-        if managed_reason(entry.kind, desired, live, components, edited=entry.edited):
-            continue
-
+    for (entry, live, _paths), desired in _own_differences(call.context, find_final_differences(call)):
         # The transform leaves some objects to later steps.
         if live is None:
             attempts[entry.selector] = ()
@@ -206,6 +199,18 @@ def list_attempts(api: KubeApi, call: StepCall, transform: Transform) -> dict[st
                 call.warn(warning)
 
     return attempts
+
+
+def _own_differences(context: RestoreContext, differences: Iterable[Difference]) -> Iterator[tuple[Difference, Object]]:
+    """Yield each difference with its backed-up object, except those in objects that the cluster manages itself."""
+    objects = context.shared(BackedUpObjects).load()
+    components = readiness.read_k3s_components(context.shared(LiveObjects).api)
+
+    for difference in differences:
+        entry = difference.entry
+        desired = objects.load(entry)
+        if not managed_reason(entry.kind, desired, difference.live, components, edited=entry.edited):
+            yield difference, desired
 
 
 def find_saved_uids(call: StepCall) -> set[str]:
@@ -219,18 +224,11 @@ def find_overwritten(
     context: RestoreContext, differences: Iterable[Difference], transform: Transform = lambda obj: obj
 ) -> list[Difference]:
     """Return the live objects that lose a value if the backup is applied."""
-    objects = context.shared(BackedUpObjects).load()
-    components = readiness.read_k3s_components(context.shared(LiveObjects).api)
-
     overwritten = []
-    for difference in differences:
+    for difference, backed_up in _own_differences(context, differences):
         entry, live, _paths = difference
-        desired = transform(objects.load(entry))
-        if (
-            live is None
-            or desired is None
-            or managed_reason(entry.kind, desired, live, components, edited=entry.edited)
-        ):
+        desired = transform(backed_up)
+        if live is None or desired is None:
             continue
 
         only_gains_fields = all(field.change == object_diff.ADDED for field in _revertible(entry, desired, live))

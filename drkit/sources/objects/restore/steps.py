@@ -189,7 +189,7 @@ class ApplySelectedObjects(_ApplyStep):
 
         transform = waiting_for_data(api, call, admission_filter(call.context))
         save_overwritten(call, transform)
-        attempted = list_attempts(api, call, transform) if call.context.policies.swaps_live_data else {}
+        attempted = list_attempts(call, transform) if call.context.policies.swaps_live_data else {}
         result, refused = self.apply(call, transform)
 
         objects = backup.load()

@@ -68,7 +68,7 @@ class RecreateCluster(Step):
 
     def is_deployed(self, context: RestoreContext) -> bool:
         """Return whether a refill has found the Cluster, and so does not take it from the backup."""
-        refill = context.request.refill
+        refill = context.survey.refill
         return refill is not None and object_selector(CLUSTERS, *self.cluster) not in (refill.objects or ())
 
     @classmethod

@@ -17,6 +17,7 @@ from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget
 from drkit.interfaces.restorer import Restorer, TableRestorer
 from drkit.sources.commands.dump_plan import can_load_into_claims, choose_phase
+from drkit.sources.dump_parts import is_recovered_from_wal
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
@@ -37,7 +38,7 @@ from drkit.sources.postgres.restore.survey import survey_databases
 from drkit.sources.postgres.restore.table_step import RestoreTable
 from drkit.sources.postgres.restore.target_database import match_database
 from drkit.sources.volumes.dumped_files import options_to_use_files
-from drkit.sources.volumes.survivors import USE_BACKUP_HINT, OldVolumes, is_recovered_from_wal, wants_newest_data
+from drkit.sources.volumes.survivors import USE_BACKUP_HINT, OldVolumes, wants_newest_data
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.plan_findings import gap_finding
@@ -182,7 +183,7 @@ def _plan_adoption(draft: PlanDraft, cluster: Ref, databases: Sequence[SourceEnt
 
 def _name_missing_databases(draft: PlanDraft, server: Ref) -> None:
     """Report a loss for each database without a dump, if a new cluster gets its server from the other dumps."""
-    is_new_cluster = draft.mode.is_rebuild or draft.request.refill is not None
+    is_new_cluster = draft.mode.is_rebuild or draft.policies.fills_new_cluster
     if not is_new_cluster:
         return
 
@@ -289,7 +290,7 @@ def _plan_pod_server(draft: PlanDraft, original: Ref, databases: Sequence[Source
         name = other_name(request, source.name.removeprefix(prefix))
         restored.append(_add_database(draft, phase, source, name, workload, after))
 
-    if is_entire_server and draft.policies.swaps_live_data and not (request.new_name or request.refill):
+    if is_entire_server and draft.policies.swaps_live_data and not (request.new_name or draft.policies.follows_git):
         draft.add(phase, DropAddedDatabases(source=databases[0].name, workload=workload), *restored)
 
 

@@ -162,13 +162,12 @@ class CreateRoles(_ServerStep):
             call.partial(item.what, reason=item.reason, retry=item.retry)
 
         script = read_globals(call.vault, call.source)
-        on_refusal = None if context.request.strict else report
 
         created = []
         for server in servers:
             kept = server.roles_with_needed_password() if is_new_server and isinstance(server, PodDestination) else None
             created += create_roles(
-                server, script, needed, on_refusal, call.warn, is_new_server=is_new_server, keep_passwords=kept
+                server, script, needed, report, call.warn, is_new_server=is_new_server, keep_passwords=kept
             )
 
         return StepResult(roles_created=tuple(created))
@@ -299,7 +298,7 @@ class LoadDatabase(DatabaseStep):
             yield PlannedChange(f"create database {name}")
             return
 
-        if not (request.new_name or request.refill):
+        if not (request.new_name or context.policies.fills_new_cluster):
             _require_time(context, self.source)
 
         if _fills_empty_database(database):
@@ -385,8 +384,8 @@ class LoadDatabase(DatabaseStep):
 
         namespace = self.cluster.namespace
         if live.get(namespace, PostgresView.resource.object_path(*self.cluster)):
-            # The Cluster of a refill may wait for a missing Secret. Without a primary, the result is the reason.
-            if context.request.refill and isinstance(cnpg.current_primary(live.api, self.cluster), str):
+            # In a new cluster, it may wait for a missing Secret. Without a primary, the result is the reason.
+            if context.policies.fills_new_cluster and isinstance(cnpg.current_primary(live.api, self.cluster), str):
                 return None
             return PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
 
@@ -429,7 +428,7 @@ class LoadDatabase(DatabaseStep):
 
         # A partial result replaces a live database only if the user has accepted that.
         replaces = not self.is_new_pod_server(context) and replaces_live_database(database)
-        strict = context.request.strict or (replaces and not context.plan.accepts_further_loss)
+        strict = replaces and not context.plan.accepts_further_loss
         created = next((result for result in call.inputs if isinstance(result, CreatedDatabase)), None)
 
         result = load_and_verify.load_dump(

@@ -210,7 +210,7 @@ class DropAddedDatabases(_WorkloadStep):
         with maintenance_session(server) as session:
             added = {name: problem for name, problem in list_databases(session).items() if name not in known}
 
-        if not context.request.deletes_added:
+        if not context.plan.deletes_added:
             return dict.fromkeys(added, "--keep-added was given")
         if self._recorded(context).settings.databases is not None:
             return dict.fromkeys(added, "only the databases that drkit.yaml names can be saved")

@@ -65,6 +65,7 @@ from drkit.steps.base import RecoveryStep, RestoreContext, StepCall
 from drkit.steps.recovered_points import RECOVERED, create_point_directory, recovered_descriptor
 from drkit.steps.request import RestoreRequest
 from drkit.steps.results import RecoveredPoints
+from drkit.steps.survey import NO_SURVEY, Survey
 from drkit.vault.base import ConfiguredVaults
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.catalog import Catalog, open_descriptor
@@ -130,7 +131,7 @@ def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
     archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
     request = context.request.replace(allow_data_loss=context.plan.accepts_further_loss)
 
-    recovery = PointInTimeRecovery(archive, context.catalog, request, reported_losses)
+    recovery = PointInTimeRecovery(archive, context.catalog, request, reported_losses, context.survey)
     return context.stack.enter_context(closing(recovery))
 
 
@@ -170,11 +171,17 @@ class PointInTimeRecovery:
     """
 
     def __init__(
-        self, archive: WalArchive, catalog: Catalog, request: RestoreRequest, reported_losses: set[str] | None = None
+        self,
+        archive: WalArchive,
+        catalog: Catalog,
+        request: RestoreRequest,
+        reported_losses: set[str] | None = None,
+        survey: Survey = NO_SURVEY,
     ) -> None:
         self._archive = archive
         self._catalog = catalog
         self._request = request
+        self._survey = survey
         self._stack = ExitStack()
 
         self._dumps = _newest_dumps(catalog, request.at)
@@ -322,7 +329,7 @@ class PointInTimeRecovery:
             return None
 
         at = self._request.at
-        if self._request.is_before_loss and (windows := windows_for(history.windows, at)):
+        if self._survey.is_before_loss and (windows := windows_for(history.windows, at)):
             at = windows[0].reached_time(at)  # the last moment of a server that was lost with its namespace
 
         dump = self._choose_fallback(history, required, takes_all=takes_all)

@@ -21,7 +21,6 @@ from drkit.cluster.sql.session import SqlSession, try_statement
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.load.result import RefusedObject
-from drkit.sources.postgres.restore.load_and_verify import require_complete
 from drkit.sources.postgres.restore.target_database import maintenance_session, retry_on_failover, wait_for_replicas
 
 _ATTEMPTS = 3
@@ -58,7 +57,7 @@ def create_roles(
     destination: RestoreDestination,
     script: str,
     only: Iterable[str] | None,
-    on_refusal: Callable[[RefusedObject], None] | None = None,
+    on_refusal: Callable[[RefusedObject], None],
     warn: Callable[[str], None] = lambda _: None,
     *,
     is_new_server: bool = False,
@@ -68,8 +67,7 @@ def create_roles(
 
     Args:
         only: the roles to create, or None for all.
-        on_refusal: receives each refused statement. Without it, a refusal raises ``RestoreFailed``, and no role is
-            created.
+        on_refusal: receives each refused statement.
         warn: receives a message for each existing role that has joined a group, or differs from the backup.
         is_new_server: this restore has created the server. Each role of the script that exists already is then
             redefined, whatever ``only`` says.
@@ -83,7 +81,6 @@ def create_roles(
 
             session.execute("begin")
             defined = _define_roles(session, script, names, keep_passwords, is_new_server=is_new_server)
-            require_complete(server, defined.refused, strict=on_refusal is None)
             session.execute("commit")
             wait_for_replicas(session)
 
@@ -95,9 +92,8 @@ def create_roles(
         for warning in (*roles.describe_joined_groups(defined.executed), *differences):
             warn(warning)
 
-    if on_refusal is not None:
-        for item in defined.refused:
-            on_refusal(item)
+    for item in defined.refused:
+        on_refusal(item)
 
     return roles.created_roles(defined.executed)
 

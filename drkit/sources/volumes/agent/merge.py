@@ -84,7 +84,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     with repository.open() as opened:
         stored = opened.archive(archive, archive_id)
         walk = Walk(repository.controller, [*exclude, *map(as_pattern, leave_out)])
-        sides = _read_sides(stored, paths, leave_out, walk)
+        sides = _read_sides(stored, paths, leave_out, walk, compares_content=True)
 
         excluded = []
         if prefer == "backup":
@@ -136,10 +136,13 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
 def find_conflicts(
     repository: VolumeRepository, *, archive: str, archive_id: str, paths: Sequence[str], leave_out: Sequence[str]
 ) -> Fields:
-    """Return as ``names`` the entries that ``merge`` would replace with the backup's. Nothing is changed."""
+    """Return as ``names`` the entries that ``merge`` would replace with the backup's. Nothing is changed.
+
+    This compares only metadata. ``merge`` reads the contents, and refuses a file that differs in nothing else.
+    """
     with repository.open() as opened:
         walk = Walk(repository.controller, list(map(as_pattern, leave_out)))
-        sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk)
+        sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk, compares_content=False)
 
     writes, stale_logs = select_changes(sides, prefer="backup")
     return {"names": format_names([name for name in (*writes, *stale_logs) if name in sides.volume])}
@@ -148,7 +151,9 @@ def find_conflicts(
 # Comparing both sides
 
 
-def _read_sides(archive: VolumeArchive, paths: Sequence[str], leave_out: Sequence[str], walk: Walk) -> Sides:
+def _read_sides(
+    archive: VolumeArchive, paths: Sequence[str], leave_out: Sequence[str], walk: Walk, *, compares_content: bool
+) -> Sides:
     is_requested = selection(paths)
     # Any requested path may turn out to be a database or a log, so the files that would go with it are read too.
     companions = {_without_log_suffix(path) + suffix for path in paths for suffix in ("", *LOG_SUFFIXES)}
@@ -158,7 +163,7 @@ def _read_sides(archive: VolumeArchive, paths: Sequence[str], leave_out: Sequenc
     for item, chunks in archive.contents():
         is_selected = is_requested(item.path) or item.path in companions
         if is_selected and not is_below(item.path, leave_out):
-            _add_item(sides, archive, item, chunks)
+            _add_item(sides, archive, item, chunks, compares_content=compares_content)
             first_chunks[item.path] = chunks[:1]
 
     for name in (*paths, *companions):
@@ -175,7 +180,7 @@ def _read_sides(archive: VolumeArchive, paths: Sequence[str], leave_out: Sequenc
     return sides
 
 
-def _add_item(sides: Sides, archive: VolumeArchive, item: Item, chunks: Chunks) -> None:
+def _add_item(sides: Sides, archive: VolumeArchive, item: Item, chunks: Chunks, *, compares_content: bool) -> None:
     sides.backup[item.path] = item.mode
     status = status_of(item.path)
     if status is None:
@@ -189,7 +194,9 @@ def _add_item(sides: Sides, archive: VolumeArchive, item: Item, chunks: Chunks) 
         item.mtime = status.st_mtime_ns
         if not compare.has_metadata(item, status):
             sides.directories.append(item)
-    elif compare.is_equal(archive.repository, item, chunks):
+    elif compare.has_metadata(item, status) and (
+        not compares_content or compare.has_content(archive.repository, item, chunks, status)
+    ):
         sides.equal.add(item.path)
 
 

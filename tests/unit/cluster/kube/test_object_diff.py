@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object, Resource
-from drkit.cluster.kube.client import HttpApi, connect
 from drkit.cluster.kube.object_diff import (
     ADDED,
     CHANGED,
@@ -17,10 +16,8 @@ from drkit.cluster.kube.object_diff import (
     diff_objects,
 )
 from drkit.common.disclosure.hidden_values import HIDDEN
-from drkit.common.errors import KubeUnreachable
 from drkit.sources.objects import apply_order
-from drkit.sources.objects.dry_run import dry_run_objects
-from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api, resource
+from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
 
 SECRETS = resource("secrets", "Secret")
 
@@ -172,34 +169,3 @@ def test_malformed_objects_get_a_phase(malformed: Any) -> None:
     assert all(
         isinstance(apply_order.assign_phase(kind, obj, operators), apply_order.ApplyPhase) for kind, obj in found
     )
-
-
-def test_dry_run_reports_rejected_and_untried_objects() -> None:
-    with memory_api() as api_server:
-        config_maps = [_object(CONFIG_MAPS, f"map-{number}") for number in range(200)]
-        api_server.fail("map-7\\?", status=422)
-
-        result = dry_run_objects(
-            connect(api_server.access),
-            [*config_maps, _object(resource("things", "Thing", "example.com"), "x"), _object(CONFIG_MAPS, "..")],
-        )
-
-        assert result.accepted == 199
-        assert [(obj.name, obj.kind) for obj in result.refused] == [
-            ("map-7", "v1/configmaps"),
-            ("..", "v1/configmaps"),
-        ]
-        assert [obj.kind for obj in result.skipped] == ["example.com/v1/things"]
-        assert api_server.objects.get(CONFIG_MAPS.path, []) == []
-        assert all("dryRun=All" in request for request in api_server.requests if not request.startswith("GET"))
-
-
-def test_dry_run_fails_if_the_api_is_unreachable() -> None:
-    from drkit.cluster.kube.transport import HttpTransport  # noqa: PLC0415
-    from tests.support.kube.stopped_clock import StoppedClock  # noqa: PLC0415
-
-    with memory_api() as stopped:
-        access = stopped.access
-    clock = StoppedClock()
-    with pytest.raises(KubeUnreachable):
-        dry_run_objects(HttpApi(HttpTransport(access, clock, clock.pause)), [_object(CONFIG_MAPS, "a")])

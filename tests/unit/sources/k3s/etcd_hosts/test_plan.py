@@ -55,17 +55,13 @@ def test_hosts_are_created_like_the_old_ones_and_fenced_but_are_no_nodes() -> No
     assert balancer.targets == (desired.servers[0].name,)
 
 
-@pytest.mark.parametrize(
-    ("options", "warning"),
-    [({}, "drkit creates a firewall for e1, e2, e3"), ({"allow_no_firewall": True}, "no firewall for e1, e2, e3")],
-)
-def test_hosts_do_not_get_the_local_firewall_of_the_nodes(options: dict[str, bool], warning: str) -> None:
+def test_hosts_do_not_get_the_local_firewall_of_the_nodes() -> None:
     """It has the project's token, and would drop etcd's traffic inside WireGuard."""
-    plan = plan_for({**HETZNER, **options}, files=local_firewall.REQUIRED)
+    plan = plan_for(HETZNER, files=local_firewall.REQUIRED)
     needs = {step.id: step.needs for step in plan.steps}
     assert [step for step in needs if step.startswith("local-firewall")] == ["local-firewall s1"]
     assert "mark e1" in needs["ip-query"]
-    assert any(text.startswith(warning) for text in plan.warnings)
+    assert any(text.startswith("drkit creates a firewall for e1, e2, e3") for text in plan.warnings)
 
 
 @pytest.mark.parametrize(("target", "hosts"), [(SPARE, ["s1"]), ({**SPARE, "etcd": ["new"]}, HOSTS)])

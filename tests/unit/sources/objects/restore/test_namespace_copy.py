@@ -157,11 +157,10 @@ def test_pod_of_an_operator_that_is_left_out_does_not_become_a_bare_pod() -> Non
     assert copy_filter.warnings() == []
 
 
-def test_policy_of_the_original_is_copied_only_into_an_open_copy() -> None:
+def test_policy_of_the_original_is_not_copied() -> None:
     policy = make("networking.k8s.io/v1", "NetworkPolicy", {"podSelector": {}, "egress": [{}]})
 
     assert decide(policy).obj is None
-    assert decide_copy(kind_of(policy), policy, NAMES, is_open=True).obj == policy
 
 
 def test_even_init_containers_wait_for_the_policy_and_only_in_the_copy() -> None:

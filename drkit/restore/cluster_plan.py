@@ -1,0 +1,26 @@
+"""The steps of a restore into a cluster that belong to no kind of source: nodes, refill, gate and GitOps."""
+
+from __future__ import annotations
+
+from drkit.sources.k3s.restore.node_plan import plan_nodes
+from drkit.sources.objects.gate.live_steps import plan_gate
+from drkit.sources.objects.gitops.plan import plan_for_rebuild, plan_for_running_cluster
+from drkit.sources.objects.refill.steps import plan_refill
+from drkit.steps.plan_draft import PlanDraft
+
+
+def plan_before_sources(draft: PlanDraft) -> None:
+    """Add the steps that give the kinds of source a cluster to fill."""
+    if draft.mode.is_rebuild:
+        plan_nodes(draft)
+    elif draft.survey.refill:
+        plan_refill(draft)
+
+
+def plan_after_sources(draft: PlanDraft) -> None:
+    """Add the steps that keep pods and controllers from working against those of the kinds."""
+    if draft.mode.is_rebuild:
+        plan_for_rebuild(draft)
+    else:
+        plan_gate(draft)
+        plan_for_running_cluster(draft)
