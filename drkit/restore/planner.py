@@ -235,6 +235,7 @@ def _plan_sources(draft: PlanDraft) -> None:
 def import_steps() -> list[Restorer]:
     """Import every step that a plan can have, so that a journal can be read. Reading ``restorer`` does the import."""
     from drkit.restore import cluster_plan  # noqa: F401, PLC0415 - slow to import
+    from drkit.sources.postgres.restore import point_in_time  # noqa: F401, PLC0415 - no restorer imports it
 
     return [kind.restorer for kind in KINDS.values()]
 
