@@ -22,7 +22,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.config.model import Config
-from drkit.interfaces.restorer import Restorer, TableRestorer
+from drkit.interfaces.restorer import TableRestorer
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.mode import rebuilding_kinds
 from drkit.restore.open_backups import Backups, other_vault_warnings
@@ -230,14 +230,6 @@ def _plan_sources(draft: PlanDraft) -> None:
     for name, kind in KINDS.items():
         if draft.mode.is_rebuild or name in selected_kinds:
             kind.restorer.plan(draft)
-
-
-def import_steps() -> list[Restorer]:
-    """Import every step that a plan can have, so that a journal can be read. Reading ``restorer`` does the import."""
-    from drkit.restore import cluster_plan  # noqa: F401, PLC0415 - slow to import
-    from drkit.sources.postgres.restore import point_in_time  # noqa: F401, PLC0415 - no restorer imports it
-
-    return [kind.restorer for kind in KINDS.values()]
 
 
 def _require_runnable(draft: PlanDraft, steps: Sequence[Step]) -> None:

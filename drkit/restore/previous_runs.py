@@ -13,7 +13,10 @@ Ids sort by time. ``cluster.restored_by`` in ``drkit.yaml`` is the id of the las
 
 from __future__ import annotations
 
+import pkgutil
 from collections.abc import Iterable, Sequence
+from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,6 +26,8 @@ from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_su
 
 if TYPE_CHECKING:
     from drkit.steps.restore_journal import RestoreHistory
+
+_PACKAGES_WITH_STEPS = ("drkit.restore", "drkit.sources")
 
 
 def read_previous(config: Config, target: str = "", *, strict: bool = False) -> list[RestoreSummary]:
@@ -44,11 +49,20 @@ def read_restore(path: Path) -> RestoreHistory:
     Raises:
         PreflightFailed: an incompatible version of drkit wrote it.
     """
-    from drkit.restore.planner import import_steps  # noqa: PLC0415 - slow to import
-    from drkit.steps.restore_journal import read_history  # noqa: PLC0415
+    from drkit.steps.restore_journal import read_history  # noqa: PLC0415 - slow to import
 
     import_steps()
     return read_history(path)
+
+
+@cache
+def import_steps() -> None:
+    """Import every module that may declare a step or a result. A restore itself imports only those that it needs."""
+    for name in _PACKAGES_WITH_STEPS:
+        for module in pkgutil.walk_packages(import_module(name).__path__, f"{name}."):
+            runs_on_nodes = ".agent." in module.name  # it would import Borg
+            if not runs_on_nodes:
+                import_module(module.name)
 
 
 def find_resumable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:

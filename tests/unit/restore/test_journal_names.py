@@ -12,7 +12,7 @@ from tests.support import ROOT
 
 _PRINT_KNOWN_CLASSES = """
 import json
-from drkit.restore.planner import import_steps
+from drkit.restore.previous_runs import import_steps
 from drkit.steps import results
 import_steps()
 print(json.dumps(list(results._CLASSES)))
