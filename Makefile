@@ -8,7 +8,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-database drill console test test-slow test-ci test-hours test-all test-real lint format bench lock clean chart push-image
+.PHONY: help setup demo demo-database drill console test test-ci test-all test-release test-real lint format bench lock clean chart push-image
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -50,61 +50,55 @@ PYTEST = $(PYTHON_ENV)/python -m pytest $(PYTEST_ARGS)
 test: setup ## lint, run the quick tests, and lose and restore a cluster if Docker can run
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
 	@if tools/engine; then \
-		$(MAKE) stage STAGE=quick CHECKS='lint docs'; \
+		$(MAKE) stages STAGES=quick CHECKS='lint docs'; \
 	else \
 		echo 'NOT TESTED, because Docker cannot run here:' >&2; \
 		$(PYTHON_ENV)/python -m pytest --collect-only --quiet --stage=quick -m docker | grep :: >&2; \
-		$(MAKE) stage STAGE=quick CHECKS='lint docs' DOCKER_OPTION=--no-docker; \
+		$(MAKE) stages STAGES=quick CHECKS='lint docs' DOCKER_OPTION=--no-docker; \
 	fi
 
-test-slow: setup ## run the tests that take seconds or minutes each
-	@tools/prometheus
-	@tools/engine
-	@$(MAKE) stage STAGE=slow
-	@$(PYTEST) -m 'alone and not hours' --junit-xml=build/alone.xml
-
 # The one lab of the quick stage is left out: the slow ones lose and restore a cluster twice.
-test-ci: setup ## lint, and run the quick and the slow tests beside the slow labs
+test-ci: setup ## lint, and run the quick and the slow tests
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) --jobs=2 stage-labs ci-processes STAGE=slow
-	@$(PYTEST) -m 'alone and not hours' --junit-xml=build/alone.xml
+	@$(MAKE) stages STAGES='quick slow' LAB_STAGES=slow CHECKS='lint docs'
 
-.PHONY: ci-processes
-ci-processes:
-	@$(MAKE) stage-processes STAGE=quick CHECKS='lint docs'
-	@$(MAKE) stage-processes STAGE=slow
+# By default, a run is named after the contents of the checkout, so that a change starts a new one.
+RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
 
-test-hours: setup ## run what CI does not run
+test-all: setup ## run every test of the product; continues after an interruption, and with RUN=NAME also after a change
+	@tools/prometheus
 	@tools/engine
-	@$(MAKE) stage STAGE=hours
-	@$(PYTEST) -m 'alone and hours' --junit-xml=build/hours-alone.xml || [ $$? = 5 ] # a shard may have no such test
+	@$(MAKE) --keep-going stages STAGES='quick slow hours' CHECKS='lint docs' \
+		PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
+	@$(PYTHON_ENV)/python -m tests.support.durations build/passed/$(RUN)
+	@rm build/passed/$(RUN)
+
+test-release: setup ## run the matrices of systems and versions, the full year, and the lab's own tests
+	@tools/engine
+	@$(MAKE) --keep-going stages STAGES=release PYTEST_ARGS='--no-skips $(PYTEST_ARGS)'
 	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
 
 # A lab mostly waits, and the other tests use the processors meanwhile.
-.PHONY: stage stage-labs stage-processes
-stage:
-	@$(MAKE) --jobs=2 stage-labs stage-processes
+.PHONY: stages stages-labs stages-processes
+stages:
+	@$(MAKE) --jobs=2 stages-labs stages-processes
+	@$(if $(filter-out quick,$(STAGES)),$(PYTEST) $(STAGES:%=--stage=%) -m alone --junit-xml=build/alone.xml)
+
+LAB_STAGES = $(STAGES)
 
 # One test at a time, because a second lab would starve the first.
-stage-labs:
-	@$(PYTEST) --stage=$(STAGE) -m docker --junit-xml=build/$(STAGE)-labs.xml $(DOCKER_OPTION)
+stages-labs:
+	@$(PYTEST) $(LAB_STAGES:%=--stage=%) -m docker --junit-xml=build/labs.xml $(DOCKER_OPTION)
 
 # More processes than cores, because many tests wait for servers.
 WORKERS = 3
 
 # A crashed worker ends the run: xdist can wait forever after it has replaced one.
-stage-processes:
+stages-processes:
 	@$(if $(CHECKS),tools/in-background $(MAKE) $(CHECKS))
-	@tools/in-background tools/tmp-in-memory $(PYTEST) --stage=$(STAGE) -m 'not (docker or alone)' \
-		--junit-xml=build/$(STAGE)-processes.xml --numprocesses=$(WORKERS) --dist=loadfile --max-worker-restart=0
-
-# By default, a run is named after the contents of the checkout, so that a change starts a new one.
-RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
-
-test-all: ## run every test; continues after an interruption, and with RUN=NAME also after a change
-	@$(MAKE) --keep-going test test-slow test-hours PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
-	@rm build/passed/$(RUN)
+	@tools/in-background tools/tmp-in-memory $(PYTEST) $(STAGES:%=--stage=%) -m 'not (docker or alone)' \
+		--junit-xml=build/processes.xml --numprocesses=$(WORKERS) --dist=loadfile --max-worker-restart=0
 
 .PHONY: fuzz replay
 MINUTES ?= 30
@@ -117,10 +111,10 @@ replay: setup ## play a story of `make fuzz` again (STORY=FILE)
 	@$(HISTORIES) replay $(STORY)
 
 .PHONY: coverage
-STAGES ?= test test-slow
+OF ?= test-ci
 
-coverage: setup ## measure the branch coverage of CI's tests (STAGES=test for fewer); the report is in build/coverage
-	@$(PYTHON_ENV)/python -m tools.branch_coverage $(MAKE) --keep-going $(STAGES)
+coverage: setup ## measure the branch coverage of CI's tests (OF=test for fewer); the report is in build/coverage
+	@$(PYTHON_ENV)/python -m tools.branch_coverage $(MAKE) --keep-going $(OF)
 
 DRKIT_LAB_REAL ?= 1
 

@@ -10,6 +10,7 @@ import re
 import shutil
 import signal
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from drkit_lab.postgres import LabPostgres
 from drkit_lab.releases import STAND_IN_DEPLOYMENT
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.derived_keys import DerivedKeys
+from tests.support.durations import read_durations
 from tests.support.forked_borg import fork_guarded_borg, fork_served_borg
 from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.admin_machine import build_admin_image
@@ -42,17 +44,6 @@ pytest_plugins = ["tests.support.cloudflare_account", "tests.support.stages", "t
 
 _numbers = itertools.count(1)
 _TEST_LAB_NAME = re.compile(r"test-(\d+)(-.*)?")
-_LONGEST_FIRST = (
-    "tests/e2e/",
-    "tests/security/test_storage_box_owner.py",
-    "tests/contract/hetzner/",
-    "tests/contract/vault/",
-    "tests/contract/faults/",
-    "tests/security/",
-    "tests/contract/",
-    "tests/unit/drill/",
-)
-"""The order in which files start, so that no worker is left with a long file at the end."""
 
 # Time limits would make results depend on the machine's load.
 settings.register_profile("drkit", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -71,14 +62,19 @@ def _default_output(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start long files first. The shared lab runs until the end, so it comes after the tests with their own labs."""
-    items.sort(key=_start_order)
+    seconds = Counter[str]()
+    for (file, _stage), duration in read_durations().items():
+        seconds[file] += duration
 
+    def start_order(item: pytest.Item) -> int:
+        if item.get_closest_marker("docker") is not None:
+            # A contract suite requests the fixture at run time, for its parameter "lab".
+            return "lab" in getattr(item, "fixturenames", ()) or "[lab" in item.name
 
-def _start_order(item: pytest.Item) -> tuple[bool, ...]:
-    if item.get_closest_marker("docker") is not None:
-        # A contract suite requests the fixture at run time, for its parameter "lab".
-        return ("lab" in getattr(item, "fixturenames", ()) or "[lab" in item.name,)
-    return tuple(not item.nodeid.startswith(prefix) for prefix in _LONGEST_FIRST)
+        file, _, _ = item.nodeid.partition("::")
+        return -seconds[file]
+
+    items.sort(key=start_order)
 
 
 def pytest_collection_finish() -> None:
@@ -212,7 +208,7 @@ def served_borg() -> Iterator[str]:
 @pytest.fixture(scope="module", autouse=True)
 def _fork_borg(request: pytest.FixtureRequest) -> Iterator[None]:
     """Start Borg without the cost of its imports. This has the scope of the fixtures that make shared backups."""
-    needs_own_borg = request.node.get_closest_marker("own_borg") or request.config.option.stage == "hours"
+    needs_own_borg = request.node.get_closest_marker("own_borg")
 
     with pytest.MonkeyPatch.context() as patch:
         if not needs_own_borg:

@@ -1,4 +1,4 @@
-name: Tests that CI leaves out
+name: All tests
 on:
   schedule:
     - cron: "43 0 * * *"
@@ -6,13 +6,9 @@ on:
 permissions:
   contents: read
 jobs:
-  test-hours:
+  test-all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    strategy:
-      fail-fast: false
-      matrix:
-        shard: [1, 2, 3, 4, 5, 6]
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -20,4 +16,4 @@ jobs:
       - run: sudo modprobe --all vxlan wireguard # for test_pod_networks.py
       - uses: ./.github/actions/in-debian
         with:
-          command: make test-hours PYTEST_ARGS='--no-skips --shard=${{ matrix.shard }}/${{ strategy.job-total }}'
+          command: make test-all

@@ -1,19 +1,20 @@
-"""A pytest plugin that selects a stage, continues an interrupted run, and turns skips into failures.
+"""A pytest plugin that selects stages, continues an interrupted run, and turns skips into failures.
 
-Each test is in exactly one stage, which its closest marker names: ``slow``, ``hours``, or without either ``quick``.
+Each test is in exactly one stage, which its closest marker names: ``slow``, ``hours``, ``release``, or else ``quick``.
 
 PYTEST_DONT_REWRITE: ``conftest.py`` imports this module before it registers it.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Generator, Iterable
 from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
 
-STAGES = ("quick", "slow", "hours")
+STAGES = ("quick", "slow", "hours", "release")
 _NOT_APPLICABLE = "not applicable: "
 
 
@@ -21,12 +22,12 @@ def stage_of(item: pytest.Item) -> str:
     return next((marker.name for marker in item.iter_markers() if marker.name in STAGES), "quick")
 
 
-def variants(values: Iterable[Any], *, in_ci: Collection[Any]) -> list[Any]:
-    """Return the values of a test's parameter. All but those in ``in_ci`` belong to the stage ``hours``."""
+def variants(values: Iterable[Any], *, in_ci: Collection[Any], others: str = "hours") -> list[Any]:
+    """Return the values of a test's parameter. All but those in ``in_ci`` belong to the stage ``others``."""
     values = list(values)
     assert all(value in values for value in in_ci)
 
-    return [value if value in in_ci else pytest.param(value, marks=pytest.mark.hours) for value in values]
+    return [value if value in in_ci else pytest.param(value, marks=getattr(pytest.mark, others)) for value in values]
 
 
 def not_applicable(reason: str) -> NoReturn:
@@ -35,19 +36,10 @@ def not_applicable(reason: str) -> NoReturn:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--stage", choices=STAGES, help="run only the tests of this stage")
-    parser.addoption("--shard", type=_parse_shard, metavar="I/N", help="run only one of N shares of the stage's files")
+    parser.addoption("--stage", choices=STAGES, action="append", help="run only the tests of this stage; repeatable")
     parser.addoption("--no-docker", action="store_true", help="skip the tests that need a Docker engine")
     parser.addoption("--no-skips", action="store_true", help="fail the tests that would be skipped")
     parser.addoption("--passed", type=Path, metavar="FILE", help="record passed tests, and omit those already recorded")
-
-
-def _parse_shard(text: str) -> tuple[int, int]:
-    number, count = map(int, text.split("/"))
-    if not 1 <= number <= count:
-        raise ValueError(text)
-
-    return number, count
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -60,14 +52,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.stage:
-        _select(config, items, [item for item in items if stage_of(item) == config.option.stage])
-
-    if config.option.shard:
-        number, count = config.option.shard
-        # The tests of one file may share a lab, so they stay together.
-        files = sorted({item.path for item in items})
-        own_files = set(files[number - 1 :: count])
-        _select(config, items, [item for item in items if item.path in own_files])
+        _select(config, items, [item for item in items if stage_of(item) in config.option.stage])
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -102,14 +87,15 @@ class NoSkips:
 
 
 class PassedTests:
-    """A file with one line for each test that has passed, including its teardown."""
+    """A file with one line for each test that has passed, including its teardown: its id, its stage and its seconds."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
         self._path = path
-        self._earlier = set(path.read_text(encoding="utf-8").splitlines())
+        self._earlier = {line.partition("\t")[0] for line in path.read_text(encoding="utf-8").splitlines()}
         self._not_passed: set[str] = set()
+        self._seconds: defaultdict[str, float] = defaultdict(float)
 
     def pytest_report_header(self) -> str:
         return f"{len(self._earlier)} tests have already passed: {self._path}"
@@ -121,13 +107,14 @@ class PassedTests:
         _select(config, items, [item for item in items if item in remaining or item.path in from_the_start])
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
+        self._seconds[report.nodeid] += report.duration
         if not report.passed:
             self._not_passed.add(report.nodeid)
         if report.when == "teardown" and report.nodeid not in self._not_passed:
             with self._path.open("a", encoding="utf-8") as file:
-                file.write(f"{report.nodeid}\n")
+                file.write(f"{report.nodeid}\t{stage_of(item)}\t{self._seconds[report.nodeid]:.3f}\n")
         return report
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:

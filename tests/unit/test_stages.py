@@ -84,11 +84,3 @@ def test_ordered_file_continues_from_its_start(tmp_path: Path) -> None:
     (tmp_path / "passed").write_text("test_sample.py::test_first\n")
     source = "pytestmark = pytest.mark.ordered\ndef test_first(): ...\ndef test_second(): ..."
     assert run_pytest(tmp_path, source, "--passed=passed") == (0, ["first", "second"])
-
-
-def test_shards_divide_the_files(tmp_path: Path) -> None:
-    (tmp_path / "test_other.py").write_text("def test_other(): ...")
-    source = "def test_first(): ...\ndef test_second(): ..."
-
-    assert run_pytest(tmp_path, source, "--shard=1/2") == (0, ["other"])
-    assert run_pytest(tmp_path, source, "--shard=2/2") == (0, ["first", "second"])
