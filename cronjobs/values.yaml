@@ -7,14 +7,6 @@ kubernetes:
   image: "drkit:0.1.0"
   # The Secrets for a private registry.
   image_pull_secrets: []
-  # The start of the names of the existing Secrets, such as `drkit-nodes`. `drkit init` creates them.
-  secret_prefix: "drkit"
-  # The namespaces in whose pods drkit may run dumps and hooks. `drkit init` adds those that it finds.
-  database_namespaces: []
-  # The namespaces in which drkit may start a pod that mounts an unused network volume. `drkit init` adds them.
-  volume_namespaces: []
-  # Further TCP ports that the pods may connect to. `drkit init` adds those of notifications and databases.
-  ports: []
   # The namespace whose pods may scrape the metrics.
   monitoring_namespace: "monitoring"
   # The size of the volume for the history, Borg's caches, and the WAL on its way to the vault.

@@ -47,4 +47,3 @@ spec:
       new-cluster: {provider: hetzner, token: {file: hcloud.token}}
     kubernetes:
       namespace: drkit
-      database_namespaces: [postgres]

@@ -37,4 +37,3 @@ targets:
   new-cluster: {provider: hetzner, token: {file: hcloud.token}}
 kubernetes:
   namespace: drkit
-  database_namespaces: [postgres]

@@ -18,30 +18,17 @@
 {{- $schedule := include "drkit.schedule" . | fromJson }}
 {{- range $job := list "prune" "verify" "verify-deep" "drills" "rehearsal" }}
   {{- with get $schedule (replace "-" "_" $job) }}
-    {{- $_ := set $jobs $job (dict "job" $job "cron" (kindIs "string" . | ternary (dict "cron" .) .).cron) }}
+    {{- $_ := set $jobs $job (dict "job" $job "cron" .) }}
   {{- end }}
 {{- end }}
 {{- if not (dig "rehearsal" "budget" 0 .Values.AsMap | float64) }}
   {{- $_ := unset $jobs "rehearsal" }}
 {{- end }}
 {{- with and .Values.copies $schedule.copies }}
-  {{- $_ := set $jobs "copy" (dict "job" "copy" "cron" (kindIs "string" . | ternary (dict "cron" .) .).cron) }}
+  {{- $_ := set $jobs "copy" (dict "job" "copy" "cron" .) }}
 {{- end }}
 {{- with $jobs.drills }}
   {{- $_ := set $jobs "drills-away" . }}
 {{- end }}
 {{- toJson $jobs }}
-{{- end }}
-
-{{/* The rows of components.yaml that this release has. */}}
-{{- define "drkit.components" -}}
-{{- $table := .Files.Get "components.yaml" | fromYaml }}
-{{- $components := pick $table "service" "check" "uninstall" }}
-{{- range $name, $_ := include "drkit.cronjobs" . | fromJson }}
-  {{- $_ := set $components $name (get $table $name) }}
-{{- end }}
-{{- if (.Values.drills | default dict).allow }}
-  {{- $_ := set $components.check "roles" (concat $components.check.roles (list "faults" "lease")) }}
-{{- end }}
-{{- toJson $components }}
 {{- end }}

@@ -32,11 +32,9 @@ drkit.dev/state: shared
 {{- define "drkit.pod" -}}
 {{- $root := first . }}
 {{- $name := index . 1 }}
-{{- $component := get ($root.Files.Get "components.yaml" | fromYaml) $name }}
 {{- $settings := $root.Values.kubernetes }}
 {{- $away := eq $name "drills-away" -}}
-serviceAccountName: {{ (include "drkit.metadata" . | fromYaml).name }}
-automountServiceAccountToken: {{ hasKey $component "roles" }}
+serviceAccountName: drkit
 enableServiceLinks: false
 terminationGracePeriodSeconds: 150 # a job has 120 seconds to revert its changes
 {{- if hasPrefix "drills" $name }}
@@ -113,12 +111,10 @@ volumes:
     projected:
       defaultMode: 288 # 0440: OpenSSH accepts a key that its group can read if root owns it
       sources:
-        {{- $secrets := prepend $component.secrets "setup" }}
-        {{- if and (eq $name "service") (not $root.Values.failover) }}
-          {{- $secrets = without $secrets "drills" }}
-        {{- end }}
-        {{- range $secrets }}
-        - secret: {name: {{ $settings.secret_prefix }}-{{ . }}}
+        - secret: {name: drkit-keys}
+        {{- /* These pods run drills and rehearsals, or clean up after them. The Deployment also runs the job harden. */}}
+        {{- if has $name (list "drills" "drills-away" "rehearsal" "service" "uninstall") }}
+        - secret: {name: drkit-write-tokens}
         {{- end }}
   - {name: state, {{ $away | ternary "emptyDir: {sizeLimit: 2Gi}" "persistentVolumeClaim: {claimName: drkit-state}" }}}
   - {name: tmp, emptyDir: {sizeLimit: {{ $settings.scratch }}}}
@@ -127,7 +123,7 @@ volumes:
 {{/* The container of the web console. It gets neither the keys, the configuration, the state nor the token. */}}
 {{- define "drkit.console" -}}
 {{- $cluster := dig "cluster" "name" "cluster" .Values.AsMap }}
-{{- $arguments := dict "cluster" $cluster "web" (include "drkit.web" . | fromJson) "directory" "/var/lib/drkit/console" "has_own_container" true -}}
+{{- $arguments := dict "cluster" $cluster "port" 8470 "directory" "/var/lib/drkit/console" "has_own_container" true -}}
 - name: console
   image: {{ quote .Values.kubernetes.image }}
   imagePullPolicy: {{ contains "/" .Values.kubernetes.image | ternary "IfNotPresent" "Never" }}
@@ -144,17 +140,6 @@ volumes:
     - {name: console-answers, mountPath: /var/lib/drkit/console/answers, readOnly: true}
     # The API server adds the token to every container that has no mount at this path.
     - {name: no-token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
-{{- end }}
-
-{{/* The section web with its default port, as JSON. */}}
-{{- define "drkit.web" -}}
-{{ merge (get .Values.AsMap "web" | default dict | deepCopy) (dict "port" 8470) | toJson }}
-{{- end }}
-
-{{/* The port that a proxy for the console connects to, or nothing if there is no proxy. */}}
-{{- define "drkit.proxiedPort" -}}
-{{- $web := include "drkit.web" . | fromJson }}
-{{- if $web.proxy }}{{ $web.port }}{{ end }}
 {{- end }}
 
 {{/* The pods share a state directory and its file locks, so they share a node. Only a control plane node gets their keys. */}}

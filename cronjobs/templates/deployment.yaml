@@ -51,6 +51,3 @@ spec:
     {{- include "drkit.labels" "service" | nindent 4 }}
   ports:
     - {name: metrics, port: 9090, targetPort: metrics}
-    {{- with include "drkit.proxiedPort" . }}
-    - {name: console, port: {{ . }}}
-    {{- end }}

@@ -10,10 +10,9 @@
 {{- end }}
 
 {{- /* lookup finds nothing without a cluster, as in `helm template`. */}}
-{{- $secret := printf "%s-signing" .Values.kubernetes.secret_prefix }}
 {{- if lookup "v1" "Namespace" "" "kube-system" }}
-  {{- if not (dig "data" "recovery.json" "" (lookup "v1" "Secret" .Release.Namespace $secret)) }}
-    {{- fail (printf "Secret %s/%s records no recovery key, and drkit dies with the cluster; %s" .Release.Namespace $secret $init) }}
+  {{- if not (dig "data" "recovery.json" "" (lookup "v1" "Secret" .Release.Namespace "drkit-keys")) }}
+    {{- fail (printf "Secret %s/drkit-keys records no recovery key, and drkit dies with the cluster; %s" .Release.Namespace $init) }}
   {{- end }}
 {{- end }}
 

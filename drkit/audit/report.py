@@ -1,6 +1,6 @@
 """An audit report as an HTML page, and as text for a terminal.
 
-``drkit audit`` prints the summary, or the full text with ``--verbose``. ``--html`` and the web console use the page.
+``drkit audit`` prints the summary, or the full text with ``--verbose``. The web console shows the page.
 A finding's ``code`` is the id of its rule. Text from the cluster is untrusted, so ``printable`` escapes its control
 characters.
 """
@@ -30,19 +30,15 @@ def render_html(report: AuditReport, fixed: Sequence[FixedFinding] = (), frame: 
 
     Args:
         fixed: the findings of earlier audits that have been fixed since.
-        frame: what the web console shows around a page. None gives a standalone page, which includes the runbooks
-            that its findings refer to.
+        frame: what the web console shows around a page.
     """
-    pages = {page.path: page for page in load_pages()}
-    runbooks = {finding.runbook: pages[finding.runbook] for finding in report.findings}
-
     return render_page(
         "audit.html",
         frame,
         report=report,
         fixed=fixed,
         drills=PROVING_DRILLS,
-        runbooks=runbooks,
+        situations={page.path: page.situation for page in load_pages()},
         format_json=printable_json,
     )
 
@@ -66,7 +62,7 @@ def render_summary(report: AuditReport) -> Iterator[str]:
 
     yield from _summarize_unchecked(report)
 
-    yield f"{len(findings) or 'no'} findings; details and commands to fix them: --verbose, or --html FILE"
+    yield f"{len(findings) or 'no'} findings; details and commands to fix them: --verbose, or drkit web"
     if findings:
         yield f"next: drkit runbook {findings[0].code}"
 

@@ -1,8 +1,8 @@
-"""Each source's share of the descriptor. A source that exceeds it fails alone, and the point stays readable.
+"""The size limits of the descriptor. A source that exceeds them fails alone, and the point stays readable.
 
 The descriptor lists the sources of a recovery point with their *details*, such as the names and row counts of tables.
 Its *summary* lists them without details, and is stored as the comment of a Borg archive. A reader refuses either one
-above a fixed size. During a backup, two checks keep one namespace from costing the others their backup:
+above a fixed size. During a backup, two checks keep one source from costing the others their backup:
 
 - ``require_valid_details`` limits each source when it has been read.
 - ``make_room`` gives up sources if all of them together are still too large.
@@ -11,8 +11,7 @@ above a fixed size. During a backup, two checks keep one namespace from costing 
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Iterable
+from statistics import mode
 from typing import Any
 
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
@@ -31,8 +30,6 @@ from drkit.vault.points.descriptor import (
 )
 
 MAX_DETAILS_BYTES = MAX_DESCRIPTOR_BYTES // 4
-_SUMMARY_ENTRY_BYTES = 100
-"""A rough size of an entry in the summary, without its name. It only serves to compare namespaces."""
 _HINT = "look for a very long comment or setting in the source, or for very many tables"
 
 
@@ -63,7 +60,9 @@ def _read_back(source: Source, text: bytes) -> None:
 
 
 def make_room(draft: Descriptor, error: DescriptorTooLarge) -> tuple[Descriptor, SourceEntry]:
-    """Fail sources of the namespace that takes the most room. One call may not be enough.
+    """Fail the source with the largest details, or a flood of sources such as the databases of one server.
+
+    One call may not be enough.
 
     Returns:
         The smaller draft, and its failed entry that reports what was given up.
@@ -71,52 +70,32 @@ def make_room(draft: Descriptor, error: DescriptorTooLarge) -> tuple[Descriptor,
     Raises:
         BackupFailed: no source would be left, or the draft cannot become smaller.
     """
-    owner = _largest_owner(draft.sources, in_summary=error.in_summary)
-    owned = [entry for entry in draft.sources if _owner(entry.name) == owner]
-    owned.sort(key=lambda entry: _size(entry, in_summary=error.in_summary), reverse=True)
-    largest = owned[0]
-
     if error.in_summary:
-        # Failed entries take room in the summary too. So a single one, named after the owner, stands for all.
-        name = owner
-        reason = "too many sources for one recovery point; some are not backed up"
-        largest_quarter = owned[: len(owned) // 4 + 1]
-        removed = {owner, *(entry.name for entry in largest_quarter)}
+        # Failed entries take room in the summary too. So a single one, named after the parent, stands for all.
+        name = mode(_parent(entry.name) for entry in draft.sources)
+        removed = [entry for entry in draft.sources if _parent(entry.name) == name]
+        reason = "too many sources for one recovery point"
+        becomes_smaller = len(removed) > 1
     else:
+        largest = max(draft.sources, key=lambda entry: len(canonical_json(entry.details)))
         name = largest.name
+        removed = [entry for entry in draft.sources if entry.name == name]
         reason = f"its metadata does not fit into the recovery point; {_HINT}"
-        removed = {name}
+        becomes_smaller = bool(largest.details)
 
-    kept = [entry for entry in draft.sources if entry.name not in removed]
-    failed = SourceEntry(
-        name=name, kind=largest.kind, traits=largest.traits, vault=largest.vault, status=FAILED, error=reason
-    )
-
-    # If an earlier call has left exactly this entry, the draft is no smaller, and the caller would loop forever.
-    is_already_given_up = largest == failed
-    if is_already_given_up or not any(entry.stored for entry in kept):
+    removed_names = {entry.name for entry in removed}
+    kept = [entry for entry in draft.sources if entry.name not in removed_names]
+    if not becomes_smaller or not any(entry.stored for entry in kept):
         raise BackupFailed(f"nothing was sealed: {error.message}", error.hint) from error
 
+    first = removed[0]
+    failed = SourceEntry(
+        name=name, kind=first.kind, traits=first.traits, vault=first.vault, status=FAILED, error=reason
+    )
     return draft.replace(sources=(*kept, failed)), failed
 
 
-def _largest_owner(entries: Iterable[SourceEntry], *, in_summary: bool) -> str:
-    sizes = {(entry.name, entry.vault): _size(entry, in_summary=in_summary) for entry in entries}
-
-    totals: Counter[str] = Counter()
-    for (source, _), size in sizes.items():
-        totals[_owner(source)] += size
-
-    return max(totals, key=lambda owner: totals[owner])
-
-
-def _owner(source: str) -> str:
-    """Return the kind and the namespace of a source: ``volumes/shop`` for ``volumes/shop/uploads``."""
-    return "/".join(source.split("/")[:2])
-
-
-def _size(entry: SourceEntry, *, in_summary: bool) -> int:
-    """Estimate the bytes that an entry takes in the summary, or else in the full descriptor."""
-    if in_summary:
-        return len(entry.name) + _SUMMARY_ENTRY_BYTES
-    return len(canonical_json(entry.details))
+def _parent(source: str) -> str:
+    """Return ``database/shop/main-db`` for ``database/shop/main-db/orders``, and ``topology`` for itself."""
+    parent, _, _ = source.rpartition("/")
+    return parent or source

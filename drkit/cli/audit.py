@@ -18,11 +18,9 @@ from drkit.cli.common import (
     is_verbose,
     print_line,
     print_lines,
-    print_table,
     reporter,
     require_cluster_name,
     show_json,
-    write_report,
 )
 
 if TYPE_CHECKING:
@@ -51,32 +49,22 @@ def audit(
             help="Exit with 23 at this risk or above: critical, high, medium, low or never.",
         ),
     ] = "high",
-    html_file: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="Also write the report as an HTML page.")
-    ] = None,
-    rules: Annotated[bool, typer.Option("--rules", help="List the rules; needs no configuration.")] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Find single points of failure and slow failover settings."""
     from drkit.audit import run as audit_run
     from drkit.audit.history import record_audit
-    from drkit.audit.report import render_html, render_summary, render_text
+    from drkit.audit.report import render_summary, render_text
     from drkit.audit.rules.base import RISKS
     from drkit.common.errors import UsageError
     from drkit.vault.site import open_site
-
-    if rules:
-        _print_rules(as_json=as_json)
-        return
 
     if fail_on not in {*RISKS, "never"}:
         raise UsageError(f"invalid --fail-on {fail_on!r}", f"use one of {', '.join(RISKS)}, or never")
 
     report = audit_run.audit(open_site(config_file))
-    history = record_audit(report)
-    if html_file is not None:
-        write_report(html_file, render_html(report, history.fixed))
+    record_audit(report)
 
     if as_json:
         show_json(report)
@@ -87,18 +75,6 @@ def audit(
 
     if fail_on != "never" and report.count_at_least(fail_on):
         raise typer.Exit(FINDINGS_EXIT_CODE)
-
-
-def _print_rules(*, as_json: bool) -> None:
-    from drkit.audit.rules import RULES
-    from drkit.audit.rules.base import AuditRule
-    from drkit.common.values import to_document
-
-    if as_json:
-        show_json({"rules": to_document(RULES, tuple[AuditRule, ...])})
-    else:
-        rows = [[rule.id, rule.risk, f"{rule.title} ({rule.runbook})"] for rule in RULES]
-        print_table(["RULE", "RISK", "DESCRIPTION"], rows)
 
 
 @handle_errors

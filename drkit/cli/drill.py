@@ -69,8 +69,6 @@ def list_drills(
     record: Annotated[
         Path | None, typer.Option("--record", metavar="FILE", help="Explain the verdict of this recorded drill.")
     ] = None,
-    # Generates chaos/scenario.schema.json.
-    schema: Annotated[bool, typer.Option("--schema", hidden=True)] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -82,12 +80,6 @@ def list_drills(
     --last and --record compute the verdict again, write its reports next to the record, and exit with its code. The
     same record always gives the same verdict.
     """
-    from drkit.drill.scenario_files import schema_text
-
-    if schema:
-        print(schema_text(), end="")
-        return
-
     selections = [selection for selection in (name, last, record) if selection]
     if len(selections) > 1:
         raise UsageError("expected either NAME, --last or --record FILE")

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, reporter, show_json
+from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, reporter
 from drkit.cli.download_prompt import offers_downloads
 from drkit.common.errors import SourceFailed, UsageError
 
@@ -55,8 +55,6 @@ def init(
     kubernetes: Annotated[bool, typer.Option("--kubernetes", help=_KUBERNETES_HELP)] = False,
     config_only: Annotated[bool, typer.Option("--config-only", help="Only write the file and its keys.")] = False,
     no_input: Annotated[bool, typer.Option("--no-input", help="Ask nothing, even on a terminal.")] = False,
-    # For scripts. Users get the same text as drkit.schema.json.
-    schema: Annotated[bool, typer.Option("--schema", hidden=True)] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Set up backups of a cluster or of one PostgreSQL database.
@@ -66,15 +64,10 @@ def init(
     $PING_URL (a dead man's switch) in files; on a terminal, asks for them. Also stores $CLOUDFLARE_API_TOKEN.
     """
     from drkit.cli.init_dialog import TerminalDialog, show_result
-    from drkit.config.model import config_schema
     from drkit.setup.complete_config import SetupChoices
     from drkit.setup.discover import InitOptions, SshLogin
     from drkit.setup.request import InitRequest, default_config
     from drkit.setup.run import run_init
-
-    if schema:
-        show_json(config_schema())
-        return
 
     _check_database_option(database, kubeconfig)
     if kubernetes and (database or external):

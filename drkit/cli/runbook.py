@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -16,7 +15,6 @@ from drkit.cli.common import (
     output_width,
     print_table,
     show_json,
-    write_report,
 )
 from drkit.cli.completion import complete_runbooks
 
@@ -39,9 +37,6 @@ def runbook(
             help="The name of a runbook, or the id of an audit rule.",
         ),
     ] = "",
-    html_file: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="Also write the runbook as a printable HTML page.")
-    ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -50,18 +45,13 @@ def runbook(
     Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
     reports which names are examples.
     """
-    from drkit.audit.runbook_pages import read_runbook, render_printable_page
-    from drkit.common.clock import SystemClock
+    from drkit.audit.runbook_pages import read_runbook
 
     if not situation:
         _show_list(as_json=as_json)
         return
 
     page = read_runbook(situation, config_file)
-    if html_file is not None:
-        today = SystemClock().now().date()
-        write_report(html_file, render_printable_page(page, today))
-
     if as_json:
         show_json(page)
     else:

@@ -69,10 +69,6 @@ def once(
             help="A job from `schedule show`, or `backup` to back up everything.",
         ),
     ],
-    retry_for: Annotated[
-        str,
-        typer.Option(metavar="TIME", help="Retry for this long, such as 3h, if a vault is unreachable or locked."),
-    ] = "0",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -81,20 +77,13 @@ def once(
     Job records, pings, notifications and metrics work as with `schedule run`, so another scheduler can call this. With
     the Helm chart, the job runs in the cluster.
     """
-    from drkit.common.errors import UsageError
     from drkit.common.values import to_document
-    from drkit.config.time_formats import parse_duration
     from drkit.service.schedule.run_jobs import run_job_once
-
-    try:
-        retry_seconds = parse_duration(retry_for)
-    except ValueError as error:
-        raise UsageError(f"--retry-for {retry_for}: {error}") from error
 
     if release := find_release(config_file):
         result = _run_job_in_cluster(release, name)
     else:
-        result = run_job_once(config_file, name, job_log(), retry_seconds=retry_seconds)
+        result = run_job_once(config_file, name, job_log())
 
     if as_json:
         show_json({"job": name, **to_document(result)})

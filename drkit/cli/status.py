@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 _LOCK_SECONDS = 30.0
 """How long ``metrics`` waits for a locked vault. It runs after one job, and must not wait for the next one to end."""
+_REFRESH_SECONDS = 300.0
 
 
 def add_to(app: typer.Typer) -> None:
@@ -86,7 +87,6 @@ def metrics(
         Path | None,
         typer.Option("--textfile", metavar="FILE", help="Write NAME.prom for node_exporter's textfile collector."),
     ] = None,
-    push: Annotated[str, typer.Option("--push", metavar="URL", help="Push to a Pushgateway.")] = "",
     serve: Annotated[
         int | None,
         typer.Option("--serve", metavar="PORT", min=0, max=65535, help="Serve the metrics over HTTP until stopped."),
@@ -94,9 +94,6 @@ def metrics(
     address: Annotated[
         str, typer.Option("--address", help="Listen address for --serve. There is no authentication or TLS.")
     ] = "127.0.0.1",
-    every: Annotated[
-        float, typer.Option("--every", metavar="SECONDS", min=1, help="Refresh interval for --serve in seconds.")
-    ] = 300,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -111,13 +108,13 @@ def metrics(
     from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
-    has_other_output = textfile is not None or bool(push) or as_json
+    has_other_output = textfile is not None or as_json
     if serve is not None and has_other_output:
-        raise UsageError("--serve cannot be combined with --textfile, --push or --json")
+        raise UsageError("--serve cannot be combined with --textfile or --json")
 
     site = open_site(config_file, lock_wait=_LOCK_SECONDS, uses_records=True)
     if serve is not None:
-        _serve_metrics(site, address, port=serve, interval=every)
+        _serve_metrics(site, address, port=serve)
         return
 
     assessment = read_status(site, reporter()).status
@@ -125,19 +122,14 @@ def metrics(
         print(mask(prometheus.render_metrics(assessment)), end="")
         return
 
-    try:
-        if textfile is not None:
-            prometheus.write_textfile(assessment, textfile)
-    finally:  # push even if the file cannot be written
-        if push:
-            prometheus.push_metrics(assessment, push)
-
+    if textfile is not None:
+        prometheus.write_textfile(assessment, textfile)
     if as_json:
         show_json({"metrics": build_samples(assessment)})
 
 
-def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None:
-    """Serve the last known status, and refresh it every ``interval`` seconds."""
+def _serve_metrics(site: Site, address: str, port: int) -> None:
+    """Serve the last known status, and refresh it regularly."""
     from drkit.common import process
     from drkit.common.errors import DrkitError
     from drkit.service.monitor import prometheus
@@ -151,7 +143,7 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
         progress.note(f"serving metrics on {address} port {bound_port}")
 
         while True:
-            process.pause(interval)
+            process.pause(_REFRESH_SECONDS)
             try:
                 # The configuration may have changed.
                 site = open_site(site.file, lock_wait=_LOCK_SECONDS, uses_records=True)

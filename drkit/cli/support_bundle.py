@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
 
 import typer
 
 from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_line, show_json
 
-_DEFAULT_OUTPUT = Path("drkit-support.txt")
+_OUTPUT = Path("drkit-support.txt")
 
 
 def add_to(app: typer.Typer) -> None:
@@ -18,11 +17,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
-def support_bundle(
-    output: Annotated[Path, typer.Option("--output", metavar="FILE", help="The file to write.")] = _DEFAULT_OUTPUT,
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
+def support_bundle(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Collect what a bug report needs in one text file.
 
     The file has versions, the redacted configuration, the logs of the last failed commands, restore journals, drill
@@ -30,10 +25,10 @@ def support_bundle(
     """
     from drkit.setup.support_bundle import write_support_bundle
 
-    bundle = write_support_bundle(config_file, output)
+    bundle = write_support_bundle(config_file, _OUTPUT)
 
     if as_json:
         show_json(bundle)
     else:
-        print_line(f"written: {output}")
+        print_line(f"written: {_OUTPUT}")
         print_line("read it before you share it: secrets are masked, names and addresses are not")

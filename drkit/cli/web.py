@@ -20,9 +20,7 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def web(
-    port: Annotated[
-        int | None, typer.Option("--port", metavar="PORT", min=0, max=65535, help="Default: web.port, or 8470.")
-    ] = None,
+    port: Annotated[int | None, typer.Option("--port", metavar="PORT", min=0, max=65535, help="Default: 8470.")] = None,
     local: Annotated[
         bool, typer.Option("--local", help="With the Helm chart: show the restores of this machine instead.")
     ] = False,

@@ -1,11 +1,10 @@
 """How a pod of the Helm chart reads ``drkit.yaml``, which was written for the user's machine.
 
-The chart mounts its values as ``drkit.yaml``, and the Secrets that the pod needs as the directory ``keys`` beside it.
+The chart mounts its values as ``drkit.yaml``, and its Secrets as the directory ``keys`` beside it.
 Each secret is read from the key that has the name of its setting, wherever ``drkit.yaml`` says that it is.
 For example, the passphrase of the vault ``cluster`` is always the file ``keys/vaults.cluster.passphrase``.
 
-The loader adapts the configuration in two steps. ``for_pods`` makes the changes that all pods need. ``for_component``
-then removes the settings whose keys are not mounted in this kind of pod, which the chart calls a *component*.
+All pods have the same keys, except for Hetzner's write tokens. The chart calls each kind of pod a *component*.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from drkit.common.state_files import StateFile
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references, key_file_name
-from drkit.config.sections import DATABASES, IN_CLUSTER, WAL, DsnDatabase, Secret, Server, SshConfig
+from drkit.config.sections import IN_CLUSTER, DsnDatabase, Secret, Server, SshConfig
 
 COMPONENT_VARIABLE = "DRKIT_COMPONENT"
 """The chart sets it to the pod's label ``app.kubernetes.io/component``."""
@@ -32,8 +31,6 @@ KEYS_DIRECTORY = Path("keys")
 """Relative to ``drkit.yaml``. Each key of the mounted Secrets is a file in it."""
 SETUP_KEY = "setup.json"
 """Holds the ``PodSetup``."""
-DATABASES_SIGNING_KEY = "signing_key.databases"
-"""Replaces ``signing_key`` in the pod that backs up the databases."""
 AUTHORITIES_KEY = "authorities.pem"
 """The chart names this file in ``SSL_CERT_FILE``. The image's public authorities stay trusted."""
 RECOVERY_RECORD_KEY = "recovery.json"
@@ -41,13 +38,8 @@ RECOVERY_RECORD_KEY = "recovery.json"
 
 UPDATE_HINT = "update drkit in the cluster: drkit init, then helm upgrade"
 
-# The components, by the keys that the chart mounts for them.
-_DATABASE_BACKUP = "backup-databases"
-_WITH_PRUNE_KEYS = ("prune", "check")
-_WITH_COPY_KEYS = ("service", "copy", "verify", "verify-deep", "check")
-_WITHOUT_NODE_KEYS = (_DATABASE_BACKUP, "copy", "verify", "verify-deep", "prune")
-_DRILLING = (DRILLS_COMPONENT, "drills-away", "uninstall")
-_REHEARSING = ("rehearsal", "service", "uninstall")  # the last two delete the machines that a rehearsal has left
+COMPONENTS_WITH_WRITE_TOKENS = (DRILLS_COMPONENT, "drills-away", "rehearsal", "service", "uninstall")
+"""As in ``cronjobs/templates/_pod.tpl``. The last two clean up after drills and rehearsals."""
 
 
 class PodSetup(Value):
@@ -119,10 +111,13 @@ def _as_seen_from_inside(config: Config, setup: PodSetup) -> Config:
         ("cluster", "ssh"): ssh,
         ("cluster", "servers"): setup.servers,
         ("cluster", "agents"): [],
+        ("metrics", "textfile"): None,
     }
     for name in config.vaults:
         changes["vaults", name, "ssh", "known_hosts"] = placeholder
 
+    if config.staging:
+        changes[("staging",)] = Path(tempfile.gettempdir())
     if not setup.has_failover:
         changes[("failover",)] = None
 
@@ -151,79 +146,42 @@ def secret_key(config: Config, setting: KeyPath) -> str:
     return key_file_name(".".join(parts))
 
 
-def write_credentials(config: Config) -> dict[KeyPath, set[str]]:
-    """Return the settings that can change a Hetzner project or DNS, each with the components whose jobs write with it.
+def write_credentials(config: Config) -> dict[KeyPath, bool]:
+    """Return the settings that can change a Hetzner project or DNS, and whether a scheduled job writes with each.
 
-    A credential without any component is in no Secret. That is always so for DNS, which only a real rebuild changes.
+    The others are in no Secret. That is always so for DNS, which only a real rebuild changes.
     """
-    drilling = set(_DRILLING) if config.schedule.drills else set()
-    if config.failover:  # the job harden sets the health checks of load balancers
-        drilling.add("service")
-
-    writers: dict[KeyPath, set[str]] = {("drills", "token"): drilling}
+    # With the section failover, the job harden sets the health checks of load balancers.
+    is_needed: dict[KeyPath, bool] = {("drills", "token"): bool(config.schedule.drills or config.failover)}
 
     has_rehearsals = bool(config.schedule.rehearsal and config.rehearsal.budget)
     for name in config.targets:
-        is_rehearsed = has_rehearsals and (config.rehearsal.to or name) == name
-        writers["targets", name, "token"] = set(_REHEARSING) if is_rehearsed else set()
+        is_needed["targets", name, "token"] = has_rehearsals and (config.rehearsal.to or name) == name
 
     for index, account in enumerate(config.dns):
-        writers["dns", index, "token"] = set()
+        is_needed["dns", index, "token"] = False
         for option in account.secret_options:
-            writers["dns", index, "secret_options", option] = set()
+            is_needed["dns", index, "secret_options", option] = False
 
-    return writers
+    return is_needed
 
 
-def _without_write_credentials(config: Config, component: str) -> Config:
-    """Remove those that a component does not mount. A target then falls back on the read-only ``cluster.token``."""
-    withheld = [setting for setting, writers in write_credentials(config).items() if component not in writers]
-    changes: dict[KeyPath, Any] = dict.fromkeys(withheld)
+def for_component(config: Config, component: str) -> Config:
+    """Return the result of ``for_pods`` without the write credentials that one kind of pod does not mount.
+
+    A target then falls back on the read-only ``cluster.token``.
+    """
+    changes: dict[KeyPath, Any] = {}
+    for setting, is_needed in write_credentials(config).items():
+        is_mounted = is_needed and component in COMPONENTS_WITH_WRITE_TOKENS
+        if not is_mounted:
+            changes[setting] = None
 
     for index, account in enumerate(config.dns):
         changes["dns", index, "token"] = account.read_token
         changes["dns", index, "secret_options"] = account.read_secret_options
 
     return _with_changes(config, changes)
-
-
-def for_component(config: Config, component: str) -> Config:
-    """Return the result of ``for_pods`` without what one kind of pod has no keys or directories for."""
-    config = _without_write_credentials(config, component)
-
-    changes: dict[KeyPath, Any] = {("metrics", "textfile"): None}
-    if config.staging:
-        changes[("staging",)] = Path(tempfile.gettempdir())
-    if component not in _WITH_COPY_KEYS:
-        changes[("copies",)] = {}
-    if component in _WITHOUT_NODE_KEYS:
-        changes[("dns",)] = []
-
-    for name in config.vaults:
-        if component not in _WITH_PRUNE_KEYS:
-            changes["vaults", name, "ssh", "prune_key"] = None
-
-    config = _with_changes(config, changes)
-    if component == _DATABASE_BACKUP:
-        return _for_database_backup(config)
-    return config
-
-
-def _for_database_backup(config: Config) -> Config:
-    changes: dict[KeyPath, Any] = {
-        ("vaults",): {name: config.vaults[name] for name in database_vaults(config)},
-        ("signing_key",): Secret(file=KEYS_DIRECTORY / DATABASES_SIGNING_KEY),
-        ("cluster", "token"): None,
-        ("cluster", "servers"): [],
-        ("volumes",): [],
-        ("command_sources",): [],
-    }
-    return _with_changes(config, changes)
-
-
-def database_vaults(config: Config) -> list[str]:
-    """Return the vaults that the backup of the databases opens."""
-    return [name for name in config.vaults if name == WAL or name in config.vaults_for_group(DATABASES)]
 
 
 def _with_changes(config: Config, changes: dict[KeyPath, Any]) -> Config:

@@ -29,14 +29,6 @@ class KubernetesConfig(Model):
     """The pods' image. A name without a slash is never pulled: ``make push-image`` copies it to the nodes."""
     image_pull_secrets: list[str] = []
     """The Secrets for a private registry."""
-    secret_prefix: Label = "drkit"  # noqa: S105 - a name
-    """The start of the names of the existing Secrets, such as ``drkit-nodes``. ``drkit init`` creates them."""
-    database_namespaces: list[Label] = []
-    """The namespaces in whose pods drkit may run dumps and hooks. ``drkit init`` adds those that it finds."""
-    volume_namespaces: list[Label] = []
-    """The namespaces in which drkit may start a pod that mounts an unused network volume. ``drkit init`` adds them."""
-    ports: list[Annotated[int, Field(ge=1, le=65535)]] = []
-    """Further TCP ports that the pods may connect to. ``drkit init`` adds those of notifications and databases."""
     monitoring_namespace: Label = "monitoring"
     """The namespace whose pods may scrape the metrics."""
     storage: Size = "10Gi"

@@ -27,7 +27,7 @@ from drkit.config.failover_section import FailoverConfig
 from drkit.config.health_section import HealthUrl
 from drkit.config.image_section import ImagesConfig
 from drkit.config.job_sections import MetricsConfig, ScheduleConfig
-from drkit.config.kubernetes_section import STATE_CLAIM, Image, KubernetesConfig
+from drkit.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
 from drkit.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
 from drkit.config.rehearsal_section import RehearsalConfig
 from drkit.config.sections import (
@@ -58,7 +58,6 @@ from drkit.config.sections import (
 )
 from drkit.config.time_formats import Seconds
 from drkit.config.volume_section import VolumeSelector
-from drkit.config.web_section import WebConfig
 
 UNION_TAGS = frozenset({"cnpg-database", "pod-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
@@ -83,8 +82,6 @@ class Config(Model):
     """Databases outside the cluster, and options for PostgreSQL inside it, which is found automatically."""
     volumes: list[VolumeSelector] = []
     """Options for volumes. Every claim, and every ``hostPath`` with data, is backed up without an entry too."""
-    volume_image: Image | None = None
-    """drkit's image, to read and fill volumes in Jobs. Default: ``kubernetes.image``, or else SSH is used."""
     skip_volumes: list[str] = []
     """Shell patterns for the volumes (``NAMESPACE/NAME``) that need neither a backup nor a dump."""
     command_sources: list[CommandSourceConfig] = []
@@ -115,7 +112,6 @@ class Config(Model):
     kubernetes: KubernetesConfig | None = None
     notify: NotifyConfig = NotifyConfig()
     metrics: MetricsConfig = MetricsConfig()
-    web: WebConfig = WebConfig()
     targets: dict[str, Target] = {}
     """Restore targets by name, for ``drkit restore --to NAME``. ``here``, the live cluster, is built in."""
     _derived_vaults: dict[str, str] = PrivateAttr(default_factory=dict)
@@ -150,21 +146,6 @@ class Config(Model):
         if self.cluster.kubeconfig is None:
             return frozenset()
         return frozenset(self.default_data_vaults).union(*(entry.vaults or () for entry in self.volumes))
-
-    @property
-    def volume_job_image(self) -> str | None:
-        """The image of the Jobs that read and fill volumes, if any."""
-        if self.volume_image:
-            return self.volume_image
-        if self.kubernetes is not None:
-            return self.kubernetes.image
-        return None
-
-    @property
-    def volume_job_namespace(self) -> str:
-        """The namespace of the volume Jobs. They mount the nodes' directories, which no other pod of drkit may do."""
-        chart = self.kubernetes or KubernetesConfig()
-        return f"{chart.namespace}-volumes"
 
     @property
     def derived_vaults(self) -> Mapping[str, str]:
@@ -376,19 +357,13 @@ def default_wal_url(dumps_url: str) -> str:
 
 
 def config_schema() -> dict[str, Any]:
-    """Return the JSON schema of ``drkit.yaml`` for editors, including the short forms that validators expand."""
+    """Return the JSON schema of ``drkit.yaml`` for editors."""
     schema = Config.model_json_schema()
     _add_descriptions(Config, schema, pending=dict(schema["$defs"]))
 
     for key in _COLLECTIONS:
         section = schema["properties"][key]
         section["type"] = [section["type"], "null"]
-
-    # A job may be written as its cron expression alone.
-    for definition in schema["$defs"].values():
-        is_job = definition.get("required") == ["cron"]
-        if is_job:
-            definition["type"] = ["object", "string"]
 
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": "drkit.yaml"}
 

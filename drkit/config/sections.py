@@ -381,8 +381,6 @@ class DrillsConfig(Model):
     """The machine that reverts faults on nodes that are down and cannot run a timer. Reached with ``cluster.ssh``."""
     hours: DayHours | None = None
     """When drills may start."""
-    backup_limit: Seconds | None = None
-    """Maximum age of the newest verified recovery point. Default: 26 hours, unlimited on a disposable cluster."""
     provider: Annotated[str, provider_validator("hetzner")] | None = None
     """Controls the machines' power and the load balancer: ``hetzner``, or a provider from another package."""
     token: Secret | None = None
@@ -413,10 +411,6 @@ class NotifyConfig(Model):
 
     urls: list[Secret] = []
     """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
-    events: list[Literal["failure", "recovery", "missed", "new"]] = ["failure", "recovery", "missed", "new"]
-    """The events to report: a failure, the recovery from one, a missed run, and a new or deleted application."""
-    remind: Seconds = 7 * 86400.0
-    """The interval between reminders of an ongoing failure."""
     ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}
     """URLs of dead man's switches such as healthchecks.io, by job name or job kind."""
 

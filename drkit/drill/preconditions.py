@@ -41,7 +41,7 @@ from drkit.vault.points.model import Point
 _log = logging.getLogger(__name__)
 
 BACKUP_LIMIT = 26 * 3600.0
-"""The default of ``drills.backup_limit`` in seconds: one day, plus two hours for the next backup."""
+"""The maximum age of the verified backup, in seconds: one day, plus two hours for the next backup."""
 _MAX_LISTED = 3
 
 _MAX_LAG_BYTES = 16 * 1024 * 1024
@@ -70,8 +70,8 @@ def collect_preconditions(
     """Return the preconditions that do not depend on the scenario.
 
     Args:
-        disposable: whether the cluster is only for practice. It then needs no backup, unless a limit is configured.
-        read_catalog: called only if the age of the backup is limited.
+        disposable: whether the cluster is only for practice. It then needs no backup.
+        read_catalog: is not called for a disposable cluster.
         configured_sources: the sources that must have a backup.
         holder: this process's lease identity, if it already holds the lease.
 
@@ -83,10 +83,8 @@ def collect_preconditions(
     if other_holder is not None and other_holder.holder == holder:
         other_holder = None
 
-    if drills.backup_limit is not None:
-        backup = _read_backup_age(read_catalog, configured_sources, drills.backup_limit)
-    elif disposable:
-        _log.info("requiring no backup: the cluster is disposable, and drills.backup_limit is not set")
+    if disposable:
+        _log.info("requiring no backup: the cluster is disposable")
         backup = BackupAge()
     else:
         backup = _read_backup_age(read_catalog, configured_sources, BACKUP_LIMIT)

@@ -325,7 +325,7 @@ def _check_backup_age(facts: Preconditions) -> Iterator[Finding]:
             code=BACKUP_AGE,
             message=f"the newest verified recovery point that a restore would need,"
             f" of {format_timestamp(backup.created)}, is"
-            f" {format_duration(age)} old: more than {format_duration(backup.limit)} (drills.backup_limit)",
+            f" {format_duration(age)} old: more than {format_duration(backup.limit)}",
         )
 
 

@@ -6,13 +6,12 @@ as ``nightly``. Scenarios are either bundled with drkit or in ``chaos/`` next to
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from drkit.common import yaml_validation
 from drkit.common.bundled_files import bundled_dir
@@ -33,9 +32,6 @@ _FILE_TYPE = yaml_validation.DocumentType(
     not_found_hint="`drkit drill list` shows the available scenarios",
     tags=TAGS,
 )
-
-SCHEMA_FILE = "scenario.schema.json"
-_DRAFT = "https://json-schema.org/draft/2020-12/schema"
 
 
 @dataclass(frozen=True)
@@ -135,13 +131,3 @@ def load_scenario(path: Path) -> Scenario:
         )
 
     return yaml_validation.load(path, _FILE_TYPE, Scenario)
-
-
-def json_schema() -> dict[str, Any]:
-    """Return the JSON Schema (draft 2020-12) of a scenario file, for editors."""
-    return {"$schema": _DRAFT, **Scenario.model_json_schema()}
-
-
-def schema_text() -> str:
-    """Return the schema formatted as in ``SCHEMA_FILE``."""
-    return json.dumps(json_schema(), indent=2, ensure_ascii=False) + "\n"

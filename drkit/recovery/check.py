@@ -47,8 +47,8 @@ class RecoveryFacts(Value):
 
 
 def highest_number(points: Iterable[Point]) -> int:
-    """Return the newest configuration that a point names. A key for databases alone has no say in that."""
-    return max((point.summary.configuration for point in points if not point.summary.delegated), default=0)
+    """Return the newest configuration that a point names."""
+    return max((point.summary.configuration for point in points), default=0)
 
 
 def check_recovery(site: Site, points: Iterable[Point] = (), unreachable: Collection[str] = ()) -> RecoveryFacts:
@@ -210,7 +210,7 @@ def _keys_in_use(local: LocalConfiguration) -> set[str]:
         return set(local.public_keys)
 
     signer = signing.existing_signer(config)
-    return {signer.issuer, *config.trusted_keys} if signer else set(local.public_keys)
+    return {signer.public, *config.trusted_keys} if signer else set(local.public_keys)
 
 
 def _check_other_accounts(site: Site, vaults: Iterable[str]) -> Iterator[Finding]:

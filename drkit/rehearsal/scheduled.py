@@ -93,7 +93,7 @@ def _decide_and_rehearse(
     if obstacle := _find_obstacle(config, target, now, reporter):
         return ScheduledResult(summary=f"skipped: {obstacle}")
 
-    seconds = min(decision.hours * 3600, _job_limit(config))
+    seconds = min(decision.hours * 3600, config.schedule.limit)
     attempt = ScheduledAttempt(started=now, expires=now + timedelta(seconds=round(seconds)), price=forecast.price)
     _ledger_file(config).write(ledger.replace(attempts=(*ledger.attempts, attempt)))
 
@@ -105,11 +105,6 @@ def _decide_and_rehearse(
 
     summary = f"{record.summary}; {record.leftover.message}" if record.leftover else record.summary
     return ScheduledResult(summary=summary, exit_code=record.exit_code)
-
-
-def _job_limit(config: Config) -> float:
-    job = config.schedule.rehearsal
-    return job.limit if job and job.limit else config.schedule.limit
 
 
 def _find_obstacle(config: Config, target: str, now: datetime, reporter: Reporter) -> str:
@@ -178,6 +173,6 @@ def stopping_after(seconds: float) -> Iterator[None]:
             raise
 
         message = f"the rehearsal was stopped after {format_duration(seconds)}, at the end of its budget or time limit"
-        raise RestoreFailed(message, "raise rehearsal.budget, or the limit of schedule.rehearsal") from error
+        raise RestoreFailed(message, "raise rehearsal.budget or schedule.limit") from error
     finally:
         timer.cancel()

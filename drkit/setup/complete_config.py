@@ -226,8 +226,6 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
         stored = store_secret(file, f"{prefix}.notify-url", url)
         others = [item for item in _written(file, "notify", "urls") if item not in (stored, {"env": "NOTIFY_URL"})]
         update_config(file, {("notify", "urls"): [*others, stored]})
-        if "failure" not in config.notify.events:
-            update_config(file, {("notify", "events"): ["failure", *config.notify.events]})
         yield f"stored: {stored['file']}"
 
     if url := choices.ping_url:

@@ -300,9 +300,7 @@ def _notify_section() -> Iterator[str]:
 
 
 def _metrics_section() -> Iterator[str]:
-    yield _disabled(
-        "metrics: {push: http://pushgateway:9091}", "after each job of `drkit schedule`; or textfile: NAME.prom"
-    )
+    yield _disabled("metrics: {textfile: /var/lib/prometheus/node-exporter/drkit.prom}", "written after each job")
 
 
 def _targets_section(discovery: DiscoveredCluster) -> Iterator[str]:

@@ -26,7 +26,7 @@ from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.run import read_status
-from drkit.setup.chart.values import add_chart_settings, link_values, require_dead_mans_switch, require_read_credentials
+from drkit.setup.chart.values import link_values, require_dead_mans_switch, require_read_credentials
 from drkit.setup.checks.hetzner import check_token_scope
 from drkit.setup.complete_config import (
     Ask,
@@ -70,7 +70,6 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from attempt("token", add_read_token(file, choices.read_token))
 
     if load_config(file).kubernetes:
-        yield from attempt("chart", add_chart_settings(file))
         yield from attempt("chart", link_values(file, Path.cwd()))
 
     target_failed = any(step.is_failure for step in target_steps)

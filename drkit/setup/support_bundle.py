@@ -55,7 +55,7 @@ def write_support_bundle(config_file: Path | None, output: Path) -> SupportBundl
     sections.update(_records())
     text = "".join(f"\n===== {name} =====\n{content.rstrip()}\n" for name, content in sections.items())
 
-    hint = "choose another file with --output"
+    hint = "run the command in another directory"
     try:
         if output.exists() and not _is_bundle(output):
             raise UsageError(f"{output} exists and is not a support bundle", hint)

@@ -125,11 +125,6 @@ def _with_valid_name(source: Source) -> Source:
     return UnavailableSource(valid_name, error, source.vaults)
 
 
-def database_kinds() -> list[str]:
-    """Return the names of the kinds that ``drkit backup databases`` covers."""
-    return [name for name, kind in KINDS.items() if kind.traits.group == DATABASES]
-
-
 def expected_sources(config: Config) -> ExpectedSources:
     """Return the sources that the configuration defines."""
     names = frozenset(name for kind in KINDS.values() for name in kind.configured_names(config))

@@ -5,7 +5,6 @@ A name that cannot be followed never fails the backup. The record says why, and 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -51,7 +50,7 @@ def survey_traffic(
 ) -> RecordedTraffic:
     """Follow and request each name that the cluster or ``drkit.yaml`` has, or whose record points at the cluster."""
     routes = with_valid_hosts([*objects.routes, *_tunnel_routes(objects.connectors), *_configured_routes(config)])
-    claimed_names = _in_fair_order(routes)
+    claimed_names = list(dict.fromkeys(route.host for route in routes))
 
     records = KnownRecords()
     problems = [*objects.problems, *_read_accounts(config, records)]
@@ -100,18 +99,6 @@ def _configured_routes(config: Config) -> list[HostRoute]:
         routes.append(HostRoute(host=check.host, path="/" if is_web else ""))
 
     return routes
-
-
-def _in_fair_order(routes: Iterable[HostRoute]) -> list[str]:
-    """Return the first name of each namespace, then the second, and so on. One namespace cannot use up the time."""
-    counts = Counter[str]()
-    turns: dict[str, int] = {}
-    for route in routes:
-        counts[route.namespace] += 1
-        turn = counts[route.namespace]
-        turns[route.host] = min(turn, turns.get(route.host, turn))
-
-    return sorted(turns, key=lambda name: turns[name])
 
 
 def _read_accounts(config: Config, records: KnownRecords) -> list[str]:

@@ -222,7 +222,7 @@ def _read_cluster_uid(config: Config) -> str:
 
     catalog = read_catalog(config.cluster.name, vaults, verifier)
     for summary in (point.summary for point in catalog.points):
-        is_from_this_cluster = summary.restored_by == config.cluster.restored_by and not summary.delegated
+        is_from_this_cluster = summary.restored_by == config.cluster.restored_by
         if is_from_this_cluster and summary.cluster_uid:
             return summary.cluster_uid
 

@@ -99,8 +99,7 @@ def _last_read(point: Point, source: SourceEntry, logged: ReadOutcome | None, no
 
 def lead_time(schedule: ScheduleConfig) -> float:
     """Return how many seconds before its deadline an archive is read: two intervals, so that one run may fail."""
-    jobs = [job for job in (schedule.verify, schedule.verify_deep) if job is not None]
-    intervals = [longest_interval(job.cron) for job in jobs]
+    intervals = [longest_interval(cron) for cron in (schedule.verify, schedule.verify_deep) if cron]
 
     shortest = min((interval for interval in intervals if interval), default=_UNSCHEDULED_SECONDS)
     return 2 * shortest

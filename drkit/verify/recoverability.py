@@ -36,7 +36,7 @@ INCOMPLETE = "incomplete"
 
 DAY = 86400.0
 UNSCHEDULED_SECONDS = 26 * 3600.0
-"""Age limit for a vault without a schedule. The same as the default of ``drills.backup_limit``."""
+"""Age limit for a vault without a schedule. Drills have the same."""
 DEEP_VERIFY_SECONDS = 8 * DAY
 """Age limit for deep verifications without a schedule."""
 LATE_SECONDS = 1800.0

@@ -26,7 +26,7 @@ from drkit.vault.site import read_own_config
 from drkit.web.mailbox import Mailbox
 from drkit.web.server import CANNOT_LISTEN
 from drkit.web.server.login import issue_token
-from drkit.web.server.settings import ServerSettings
+from drkit.web.server.settings import DEFAULT_PORT, ServerSettings
 
 _log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def run_console(config_file: Path | None, port: int | None, announce: Callable[[
     """Serve the console until a signal arrives. If it is running already, only announce a new link.
 
     Args:
-        port: None for the configured port, or 0 for any free one.
+        port: None for the default port, or 0 for any free one.
         announce: is called once, with the link to show to the user.
 
     Raises:
@@ -56,12 +56,12 @@ def run_console(config_file: Path | None, port: int | None, announce: Callable[[
 
     if config.is_in_pod and config.kubernetes:
         _log.info("only issuing a link: the Helm chart runs the console")
-        tunnel = f"kubectl -n {config.kubernetes.namespace} port-forward deployment/drkit {config.web.port}"
-        announce(_new_link(directory, config.web.port, tunnel=tunnel))
+        tunnel = f"kubectl -n {config.kubernetes.namespace} port-forward deployment/drkit {DEFAULT_PORT}"
+        announce(_new_link(directory, DEFAULT_PORT, tunnel=tunnel))
         return
 
     if port is None:
-        port = config.web.port
+        port = DEFAULT_PORT
     Mailbox(directory).create()
 
     try:
@@ -111,8 +111,7 @@ def _port_file(directory: ConsoleDirectory) -> StateFile[int | None]:
 
 
 def _start_web_process(config: Config, directory: ConsoleDirectory, port: int) -> subprocess.Popen[bytes]:
-    web = config.web.model_copy(update={"port": port})
-    settings = ServerSettings(cluster=config.cluster.name, directory=directory.path, web=web)
+    settings = ServerSettings(cluster=config.cluster.name, directory=directory.path, port=port)
     argv = (sys.executable, "-I", "-m", "drkit.web.server", settings.model_dump_json())
 
     # It gets none of this process's environment, which may have secrets.

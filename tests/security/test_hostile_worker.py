@@ -21,12 +21,10 @@ from drkit.common.progress import PlainReporter
 from drkit.sources.volumes.agent.protocol import Disconnected, Failure, Frame, Progress, Result, encode_frame
 from drkit.sources.volumes.claims import node_names
 from drkit.sources.volumes.files import unpack_files
-from drkit.sources.volumes.job import VolumeMounts, build_job
 from drkit.sources.volumes.repository_routes import RelayedRoute
 from drkit.vault.borg import BorgVault
 from drkit_lab.packages import find_borg
 from drkit_lab.storage_box_server import BorgServer
-from tests.support.restore.step_runner import make_config
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.vault.several_vaults import Source
 from tests.support.volume_fixtures import (
@@ -234,19 +232,3 @@ def test_pod_cannot_redirect_a_restore_to_the_node(relayed: VolumeSite, proxy: C
             assert relayed.steps.unrestored
         assert proxy.limit is None
         assert not list(outside.iterdir())
-
-
-def test_job_has_one_volume_and_no_credentials() -> None:
-    mounts = VolumeMounts(node="k3s-w1", volume="/data/one", cache="/var/cache/drkit/1", writable=False)
-    pod = build_job(make_config(volume_image="drkit:1"), mounts)["spec"]["template"]["spec"]
-    (container,) = pod["containers"]
-    assert [volume["hostPath"]["path"] for volume in pod["volumes"] if "emptyDir" not in volume] == [
-        mounts.volume,
-        mounts.cache,
-    ]
-    assert (pod["automountServiceAccountToken"], container["volumeMounts"][0]["readOnly"]) == (False, True)
-    assert container["securityContext"]["capabilities"] == {
-        "drop": ["ALL"],
-        "add": ["DAC_OVERRIDE", "FOWNER", "SETGID", "SETUID"],
-    }
-    assert not {"env", "envFrom"} & container.keys()

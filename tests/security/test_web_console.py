@@ -19,7 +19,6 @@ from flask.testing import FlaskClient
 
 from drkit.common.errors import UsageError
 from drkit.common.progress import PlainReporter
-from drkit.config.web_section import WebConfig
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.web.console_request import ConsoleCall
 from drkit.web.known_requests import KNOWN_REQUESTS
@@ -36,7 +35,6 @@ from tests.support.site import PASSPHRASE, Site
 from tests.support.waiting import until
 
 ORIGIN = {"Origin": "http://localhost"}
-PROXY = {"url": "https://drkit.example.com", "header": "X-User", "addresses": ["10.42.0.0/24"]}
 
 
 @pytest.fixture
@@ -46,8 +44,8 @@ def mailbox(tmp_path: Path) -> Mailbox:
     return created
 
 
-def application(mailbox: Mailbox, **web: Any) -> Flask:
-    return create_app(ServerSettings(cluster="private", directory=mailbox.directory.path, web=WebConfig(**web)))
+def application(mailbox: Mailbox) -> Flask:
+    return create_app(ServerSettings(cluster="private", directory=mailbox.directory.path))
 
 
 def logged_in(mailbox: Mailbox) -> FlaskClient:
@@ -110,22 +108,9 @@ def test_other_sites_and_links_cannot_start_a_job(mailbox: Mailbox) -> None:
     assert [request.kind for request in started()] == ["backup"]
 
 
-@pytest.mark.parametrize(
-    ("peer", "host", "user", "status"),
-    [
-        ("10.42.0.7", "drkit.example.com", "ada", 200),
-        ("::ffff:10.42.0.7", "drkit.example.com", "ada", 200),
-        ("10.42.0.7", "drkit.example.com", " ", 401),
-        ("10.42.1.7", "drkit.example.com", "ada", 403),
-        ("10.42.0.7", "localhost", "ada", 403),
-        ("127.0.0.1", "drkit.example.com", "ada", 403),
-        ("127.0.0.1", "localhost", "ada", 401),
-    ],
-)
-def test_header_is_trusted_only_from_the_proxy(mailbox: Mailbox, peer: str, host: str, user: str, status: int) -> None:
-    headers = {"Host": host, "X-User": user, "X-Forwarded-For": "10.42.0.7"}
-    client = application(mailbox, proxy=PROXY).test_client()
-    assert client.get("/", headers=headers, environ_base={"REMOTE_ADDR": peer}).status_code == status
+def test_other_machines_are_refused_even_with_a_session(mailbox: Mailbox) -> None:
+    response = logged_in(mailbox).get("/", environ_base={"REMOTE_ADDR": "10.42.0.7"})
+    assert response.status_code == 403
 
 
 def test_worker_takes_only_known_requests_from_regular_files(mailbox: Mailbox, tmp_path: Path) -> None:
@@ -230,7 +215,7 @@ def test_first_visitor_of_a_container_logs_in_with_an_earlier_link(mailbox: Mail
     settings = {
         "cluster": "",
         "directory": str(mailbox.directory.path),
-        "web": {"port": port},
+        "port": port,
         "has_own_container": True,
     }
 

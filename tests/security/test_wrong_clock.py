@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from drkit.common.errors import PreflightFailed
 from drkit.common.streams import MemoryStream
-from drkit.config.sections import Secret
-from drkit.sources.kinds import database_kinds
-from drkit.vault.points import archive_names, signing
+from drkit.vault.points import archive_names
 from drkit.vault.points.selection import select_newest
 from tests.support.security.simulation import Simulation, rows
 from tests.support.site import Site
@@ -44,17 +40,6 @@ def test_point_dated_in_the_future_does_not_expire_recent_points(simulation: Sim
     simulation.prune()
 
     assert recent < set(simulation.ids())
-
-
-def test_database_key_cannot_reorder_backups_of_the_cluster(simulation: Simulation, tmp_path: Path) -> None:
-    """A thief of the delegated key must not make a point of the cluster rank as older than it is."""
-    newest = simulation.nights({"topology": {}}, 2)[-1]
-    delegated = tmp_path / "delegated.key"
-    delegated.write_text(signing.load_or_create_signer(simulation.config, may_create=False).delegate(database_kinds()))
-    simulation.config = simulation.config.model_copy(update={"signing_key": Secret(file=delegated)})
-    simulation.clock.advance(days=-30)
-    assert newest in simulation.backup(DATA).descriptor.follows
-    assert simulation.ids()[0] == newest
 
 
 def test_future_point_can_be_dropped_once_another_backup_exists(simulation: Simulation) -> None:

@@ -25,7 +25,7 @@ from drkit.config.loader import load_config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import Secret
 from drkit.recovery.key import Address, RecoveryKey, generate_secret, record_file, write_record
-from drkit.setup.chart.secrets import SecretGroups, collect_secrets
+from drkit.setup.chart.secrets import SecretEntries, collect_secrets
 from drkit.vault.points import signing
 from drkit_lab.packages import HELM_VERSION, ensure_helm
 from tests.support import ROOT
@@ -36,7 +36,8 @@ CHART = ROOT / "cronjobs"
 HELM_3 = "3.19.0"
 USER = 10001
 """The user of the image and of the pods."""
-COMPONENTS = tuple(yaml.safe_load((CHART / "components.yaml").read_text()))
+_CRONJOBS = ("backup-cluster", "backup-databases", "copy", "verify", "verify-deep", "prune", "drills", "rehearsal")
+COMPONENTS = ("service", *_CRONJOBS, "drills-away", "check", "uninstall")
 NODES = (make_node("server", ["control-plane"], ["10.0.0.2"]), make_node("worker", [], ["10.0.0.3"]))
 HOST_KEY = "ssh-ed25519 " + base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(32)).decode()
 SECRETS = resource("secrets", "Secret")
@@ -126,27 +127,22 @@ EVERY_OPTION: Values = {
         "time_zone": "Europe/Berlin",
         "limit": "2h",
         "verify": "5 6 * * *",
-        "verify_deep": {"cron": "0 5 * * 0", "limit": "24h"},
-        "drills": {"cron": "0 1 * * 6", "suite": "claims"},
+        "verify_deep": "0 5 * * 6",
+        "drills": "0 1 * * 6",
         "rehearsal": "0 2 * * *",
         "reap": None,
     },
     "notify": {
         "urls": [{"file": "notify.url"}],
-        "events": ["failure"],
         "ping": {"backup/cluster": {"file": "ping.url"}},
     },
-    "metrics": {"push": "http://pushgateway.monitoring:9091", "textfile": "/var/lib/drkit.prom"},
+    "metrics": {"textfile": "/var/lib/drkit.prom"},
     "dns": [{"provider": "cloudflare", "token": {"file": "dns.token"}, "read_token": {"file": "dns.read-token"}}],
     "targets": {"new-cluster": {"provider": "hetzner", "token": {"file": "write.token"}}},
     "kubernetes": {
         "namespace": "backup",
         "image": "registry.example:5000/drkit:1.2@sha256:0f",
         "image_pull_secrets": ["registry"],
-        "secret_prefix": "keys",
-        "database_namespaces": ["postgres", "found"],
-        "volume_namespaces": ["blog"],
-        "ports": [6432],
         "monitoring_namespace": "prometheus",
         "storage": "3Gi",
         "storage_class": "fast",
@@ -276,10 +272,10 @@ class Installation:
         shutil.copy(record_file(self.file), pod.parent / KEYS_DIRECTORY / RECOVERY_RECORD_KEY)
         return replace(self.key, addresses=(address,))
 
-    def collect(self, restore: str = "") -> SecretGroups:
+    def collect(self, restore: str = "") -> SecretEntries:
         return collect_secrets(self.file, NODES, restore)
 
-    def mount(self, component: str, groups: SecretGroups, release: Render | None = None) -> Path:
+    def mount(self, component: str, secrets: SecretEntries, release: Render | None = None) -> Path:
         """Write what a pod has in ``/etc/drkit``, and return its ``drkit.yaml``."""
         release = release or render(self.values)
         file = self.directory / "pods" / component / "drkit.yaml"
@@ -287,8 +283,7 @@ class Installation:
         file.write_text(release.of_kind("ConfigMap")["service"]["data"]["drkit.yaml"])
 
         for name in release.secrets(component):
-            _, _, group = name.rpartition("-")
-            for key, content in groups[group].items():
+            for key, content in secrets[name].items():
                 (file.parent / KEYS_DIRECTORY / key).write_bytes(content)
         return file
 

@@ -1,4 +1,4 @@
-"""Prometheus, promtool and Pushgateway for tests, which are skipped if the programs are missing."""
+"""Prometheus and promtool for tests, which are skipped if the programs are missing."""
 
 from __future__ import annotations
 
@@ -29,23 +29,16 @@ def program(name: str) -> str:
 
 
 def query_api(url: str, **fields: str) -> Any:
-    """Query the API of Prometheus or the Pushgateway and return the response's data."""
+    """Query the API of Prometheus and return the response's data."""
     response = urllib3.request("GET", url, fields=fields, retries=False)
     assert response.status == 200, response.data
     return json.loads(response.data)["data"]
 
 
 @contextmanager
-def pushgateway(directory: Path) -> Iterator[str]:
-    """Run a Pushgateway and yield its URL."""
-    with _running("prometheus-pushgateway", directory) as address:
-        yield address
-
-
-@contextmanager
-def run_prometheus(directory: Path, gateway: str) -> Iterator[str]:
-    """Run a Prometheus that scrapes a Pushgateway every second, and yield its URL."""
-    scraped = {"job_name": "pushgateway", "static_configs": [{"targets": [gateway.removeprefix("http://")]}]}
+def run_prometheus(directory: Path, target: str) -> Iterator[str]:
+    """Run a Prometheus that scrapes ``HOST:PORT`` every second, and yield its URL."""
+    scraped = {"job_name": "drkit", "static_configs": [{"targets": [target]}]}
     file = directory / "prometheus.yml"
     file.write_text(json.dumps({"global": {"scrape_interval": "1s"}, "scrape_configs": [scraped]}))
     with _running(

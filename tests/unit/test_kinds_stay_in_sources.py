@@ -17,7 +17,6 @@ NAMED_BY_THE_USER = {
 }
 OTHER_MEANINGS = {
     ("config/model.py", "volumes"): "a key of drkit.yaml",
-    ("config/in_pod.py", "volumes"): "a key of drkit.yaml",
     ("providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
     ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",

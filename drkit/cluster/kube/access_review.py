@@ -21,7 +21,6 @@ READ_RBAC_FILE = "rbac.yaml"
 DATABASES_RBAC_FILE = "rbac-databases.yaml"
 DRILLS_RBAC_FILE = "rbac-drills.yaml"
 VOLUMES_RBAC_FILE = "rbac-volumes.yaml"
-VOLUME_JOBS_RBAC_FILE = "rbac-volume-jobs.yaml"
 
 ACCESS_REVIEW_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 _MAX_WORKERS = 8

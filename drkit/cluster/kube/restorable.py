@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, GATE_NAME, Object, Resource
+from drkit.cluster.kube.api import GATE_NAME, Object, Resource
 
 
 class SkipRule(StrEnum):
@@ -69,7 +69,6 @@ _API_SERVER_CONFIG_MAPS: Final = frozenset(
 )
 RESTORE_RECORD: Final = "drkit-restore"
 """The ConfigMap in kube-system that identifies the restore that built a cluster."""
-VOLUME_JOB_LABELS: Final = {**DRKIT_LABELS, "app.kubernetes.io/component": "volume"}
 _PACKAGED_CHART: Final = re.compile(re.escape("https://%{KUBERNETES_API}%/") + k3s.PACKAGED_CHART)
 
 _GENERATED_METADATA: Final = frozenset(
@@ -154,9 +153,6 @@ def skip_reason(obj: Object, kind: Resource) -> str:
     if "create" not in kind.verbs:
         return SkipRule.CLUSTER_GENERATED
 
-    if kind.kind in {"Job", "Pod"} and is_volume_job(obj):
-        return SkipRule.NODE_STATE
-
     # A Secret is restored even if it has an owner, which cannot regenerate the same passwords or certificates.
     if resource_type != ("", "secrets"):
         reason = _skip_dependent(obj, kind)
@@ -235,15 +231,6 @@ def is_finished_job(obj: Object) -> bool:
     """Return whether the object is a Job that has completed or failed."""
     is_job = obj.get("apiVersion") == "batch/v1" and obj.get("kind") == "Job"
     return is_job and (fields.has_condition(obj, "Complete") or fields.has_condition(obj, "Failed"))
-
-
-def is_volume_job(obj: Object) -> bool:
-    """Return whether drkit has started this Job or pod to read or fill a volume.
-
-    It is useless without the drkit process that started it. Its namespace is drkit's own with ``-volumes`` appended.
-    """
-    is_in_volume_namespace = fields.namespace(obj).endswith("-volumes")
-    return is_in_volume_namespace and VOLUME_JOB_LABELS.items() <= fields.labels(obj).items()
 
 
 def is_status_rebuilt(kind: Resource) -> bool:

@@ -23,9 +23,9 @@ from drkit.config.model import Config
 from drkit.service.in_cluster.away_drills import hand_over_drills
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.event_spool import EventSpool
-from drkit.service.monitor.job_events import COPY, DRILLS, PRUNE, VERIFY, VERIFY_DEEP
+from drkit.service.monitor.job_events import DRILLS
 from drkit.service.schedule.job_queue import JobQueue
-from drkit.service.schedule.job_records import FinishedRun, JobStore, read_scheduler_facts
+from drkit.service.schedule.job_records import FinishedRun, JobStore
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import require_job
 from drkit.service.schedule.run_jobs import run_until_signal
@@ -33,8 +33,6 @@ from drkit.service.schedule.run_jobs import run_until_signal
 _RETRY_SECONDS = 3 * 3600.0
 """How long a pod retries an unreachable vault."""
 _ADOPTION_POLL_SECONDS = 5.0
-_KINDS_WITHOUT_API = (COPY, VERIFY, VERIFY_DEEP, PRUNE)
-"""The kinds of jobs whose pods cannot count on a token for the Kubernetes API."""
 
 
 def run_cronjob_pod(file: Path, name: str, log: Log) -> FinishedRun:
@@ -44,15 +42,9 @@ def run_cronjob_pod(file: Path, name: str, log: Log) -> FinishedRun:
         UsageError: no such job is scheduled.
         Interrupted: a signal arrived while the job was waiting in the queue.
     """
-    config = load_config(file)
-    kind = require_job(config, file, name).kind
+    config = wait_for_adoption(file, log)
+    job = require_job(config, file, name)
 
-    if kind in _KINDS_WITHOUT_API:
-        _wait_for_service(config, log)
-    else:
-        config = wait_for_adoption(file, log)
-
-    job = require_job(config, file, name)  # the configuration may have changed during the wait
     context = spooling_context(config, log)
     if job.kind == DRILLS:
         # Drills that would affect this pod's own node are handed over to a pod on another node.
@@ -110,12 +102,3 @@ def wait_for_adoption(file: Path, log: Log) -> Config:
 
     poll(is_adopted, seconds=math.inf, interval=_ADOPTION_POLL_SECONDS)
     return load_config(file)
-
-
-def _wait_for_service(config: Config, log: Log) -> None:
-    """Wait for the adoption without asking the API: the Deployment's scheduler starts only in an adopted cluster."""
-    if read_scheduler_facts(config).running:
-        return
-
-    log.emit(LogLevel.WARNING, "waiting for the pod of the Deployment")
-    poll(lambda: read_scheduler_facts(config).running, seconds=math.inf, interval=_ADOPTION_POLL_SECONDS)

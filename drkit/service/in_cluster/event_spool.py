@@ -1,4 +1,4 @@
-"""The events of the CronJobs' pods, on their way to the Deployment, which alone has the notification URLs.
+"""The events of the CronJobs' pods, on their way to the Deployment, which alone sends notifications.
 
 In the Helm chart, a job's pod adds a file to the shared state directory when its run starts and when it ends. The
 Deployment's pod takes these files, and sends the notifications and pings.

@@ -35,11 +35,10 @@ class UndeliveredAlerts:
     first_seen: SentAlerts = field(default_factory=dict)
     files: tuple[Path, ...] = ()
 
-    def merge(self, sent: SentAlerts, current: Observation, *, notify_recovery: bool) -> tuple[SentAlerts, Observation]:
+    def merge(self, sent: SentAlerts, current: Observation) -> tuple[SentAlerts, Observation]:
         """Return the reported alerts and the current observation, both with the queue added.
 
-        A queued alert that has ended counts as reported and resolved, so that the user gets one message about it. If
-        recovery notifications are disabled, it is sent as the original alert.
+        A queued alert that has ended counts as reported and resolved, so that the user gets one message about it.
 
         Args:
             sent: the unresolved alerts that the user has already received.
@@ -48,11 +47,10 @@ class UndeliveredAlerts:
         current_keys = {alert.subject for alert in current.active}
 
         ended: SentAlerts = {}
-        if notify_recovery:
-            for key, first in self.first_seen.items():
-                has_ended = key in current.resolved_keys or key not in self.alerts
-                if has_ended and key not in current_keys:
-                    ended[key] = first
+        for key, first in self.first_seen.items():
+            has_ended = key in current.resolved_keys or key not in self.alerts
+            if has_ended and key not in current_keys:
+                ended[key] = first
 
         still_queued = [alert for key, alert in self.alerts.items() if key not in current_keys and key not in ended]
         active = [*current.active, *still_queued]

@@ -36,6 +36,7 @@ from drkit.service.status.model import NO_VAULT_READABLE, OVERDUE, VAULTS_BUSY, 
 NotificationKind = Literal["failure", "recovery", "missed", "new"]
 _MAX_LINES = 10
 _MAX_LINE_LENGTH = 300
+_REMINDER_SECONDS = 7 * 86400.0
 _REMINDER_TOLERANCE = 0.98
 """A nightly job that fails a few minutes earlier than the last time still triggers the reminder."""
 _OUTAGE = "outage"
@@ -106,18 +107,9 @@ class Notification:
 
 
 def select_changes(
-    sent: SentAlerts,
-    alerts: Iterable[Finding],
-    resolved_keys: Collection[str],
-    now: datetime,
-    enabled_kinds: Collection[NotificationKind],
-    remind_after: float,
+    sent: SentAlerts, alerts: Iterable[Finding], resolved_keys: Collection[str], now: datetime
 ) -> AlertChanges:
-    """Return the alerts that are new, due for a reminder or resolved.
-
-    Args:
-        remind_after: seconds between reminders.
-    """
+    """Return the alerts that are new, due for a reminder or resolved."""
     latest_by_key = {alert.subject: alert for alert in alerts}
     outage = next((alert for alert in sent.values() if alert.is_outage), None)
 
@@ -125,9 +117,6 @@ def select_changes(
     reminders = []
     joined = {}
     for alert in latest_by_key.values():
-        if _kind(alert) not in enabled_kinds:
-            continue
-
         previous = sent.get(alert.subject)
         was_outage = previous is not None and previous.is_outage
         is_outage = alert.code == _OUTAGE
@@ -136,11 +125,11 @@ def select_changes(
             joined[alert.subject] = replace(known, is_outage=True)
         elif previous is None or (was_outage and not is_outage):
             new.append(alert)
-        elif _seconds_since(previous.at, now) >= remind_after * _REMINDER_TOLERANCE:
+        elif _seconds_since(previous.at, now) >= _REMINDER_SECONDS * _REMINDER_TOLERANCE:
             reminders.append(alert)
 
     resolved = {key: sent[key] for key in resolved_keys if key in sent}
-    announced = _select_all_clears(resolved, sent | joined) if "recovery" in enabled_kinds else {}
+    announced = _select_all_clears(resolved, sent | joined)
     return AlertChanges(tuple(new), tuple(reminders), announced, frozenset(resolved.keys() - announced), joined)
 
 

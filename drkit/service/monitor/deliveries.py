@@ -72,7 +72,7 @@ def backup_switches(config: Config) -> list[str]:
 
 def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
     """Yield the reasons why a failed job, or the loss of this machine, could go unnoticed."""
-    if config.notify.urls and "failure" in config.notify.events:
+    if config.notify.urls:
         urls = {f"notify.urls.{number}": secret for number, secret in enumerate(config.notify.urls)}
         yield from _require_delivery(config, NOTIFICATION, urls, now)
     else:

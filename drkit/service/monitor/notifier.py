@@ -291,10 +291,9 @@ class Notifier:
         self, sent: SentAlerts, current: Observation, now: datetime, *, queue_on_failure: bool
     ) -> Notification | None:
         """Send what has changed since ``sent``. The caller holds the lock."""
-        events = self._notify.events
         queued = read_undelivered(self._queue_directory) if queue_on_failure else UndeliveredAlerts()
-        reported, merged = queued.merge(sent, current, notify_recovery="recovery" in events)
-        changes = select_changes(reported, merged.active, merged.resolved_keys, now, events, self._notify.remind)
+        reported, merged = queued.merge(sent, current)
+        changes = select_changes(reported, merged.active, merged.resolved_keys, now)
 
         # An alert from the queue is new to the user, but its duration counts from its first occurrence.
         new_keys = [alert.subject for alert in changes.new]

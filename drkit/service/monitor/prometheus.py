@@ -1,27 +1,19 @@
-"""``drkit metrics``: deliver the metrics as text, to a file, to a Pushgateway or over HTTP."""
+"""``drkit metrics``: deliver the metrics as text, to a file or over HTTP."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from urllib.error import URLError
-from urllib.parse import urlsplit
 
-from prometheus_client import CollectorRegistry, Metric, exposition, push_to_gateway, start_http_server
+from prometheus_client import CollectorRegistry, Metric, exposition, start_http_server
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from drkit.common import state
-from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.errors import DeliveryFailed, UsageError
-from drkit.config.job_sections import validate_gateway_url
 from drkit.service.monitor.gauges import build_samples
 from drkit.service.status.model import ClusterStatus
-
-_PUSH_TIMEOUT_SECONDS = 30.0
-JOB = "drkit"
-"""The label ``job`` of pushed metrics."""
 
 
 class _SampleCollector(Collector):
@@ -78,32 +70,6 @@ def check_textfile_path(path: Path) -> None:
         raise UsageError(f"{path}: node_exporter only reads files that end in .prom")
     if not path.parent.is_dir():
         raise UsageError(f"{path.parent} is not a directory", "use node_exporter's --collector.textfile.directory")
-
-
-def push_metrics(status: ClusterStatus, url: str) -> None:
-    """Replace this cluster's metrics under the job ``drkit`` on a Pushgateway.
-
-    Args:
-        url: the gateway's URL. It must not contain a password, which other local users could see.
-
-    Raises:
-        UsageError: the URL is invalid.
-        DeliveryFailed: the gateway is unreachable or rejects the metrics.
-    """
-    try:
-        validate_gateway_url(url)
-    except ValueError as error:
-        raise UsageError(f"--push: {error}") from None
-
-    registry = status_registry(lambda: status)
-    try:
-        push_to_gateway(url, JOB, registry, grouping_key={"cluster": status.cluster}, timeout=_PUSH_TIMEOUT_SECONDS)
-    except (URLError, OSError, ValueError) as error:
-        address = urlsplit(url)
-        raise DeliveryFailed(
-            f"the Pushgateway {address.scheme}://{address.netloc} did not accept the metrics: {error}",
-            certificate_hint(error) or "check that the Pushgateway is running and reachable from this machine",
-        ) from error
 
 
 @contextmanager

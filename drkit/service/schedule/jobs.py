@@ -21,7 +21,6 @@ from typing import Self
 from cronsim import CronSim
 
 from drkit.common.errors import ConfigurationError, UsageError
-from drkit.config.job_sections import JobConfig
 from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES, WAL
 from drkit.config.time_formats import load_time_zone
@@ -49,7 +48,10 @@ CRONJOB_KINDS = (BACKUP, COPY, VERIFY, VERIFY_DEEP, PRUNE, DRILLS, REHEARSAL)
 
 UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
 
-_EVERY_TEN_MINUTES = "*/10 * * * *"
+_WAL_LAG_CRON = "*/10 * * * *"
+_COPY_WAL_CRON = "20 * * * *"
+_CHECK_CRON = "45 5 * * *"
+_NOTIFY_CRON = "15 7 * * *"
 
 CLOCK_CORRECTION = timedelta(hours=3)
 """If the clock jumps back by more, jobs do not wait for the old time to return. The value is that of cron(8)."""
@@ -184,7 +186,7 @@ def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
             uses=frozenset(config.vaults_for_group(vault)),
         )
         if vault == CLUSTER:
-            job = _with_volumes(config, job, limit=None)
+            job = _with_volumes(config, job)
         yield job
 
 
@@ -195,13 +197,13 @@ def _copy_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     if schedule.copies is not None and copies:
         job = _make_job(config, COPY, schedule.copies, _command(file, "copy"), uses=config.vaults)
         if any(copy.volumes for copy in copies):
-            job = _with_volumes(config, job, limit=schedule.copies.limit)
+            job = _with_volumes(config, job)
         yield job
 
-    if schedule.copy_wal is not None and config.wal_databases and any(copy.wal for copy in copies):
+    if config.wal_databases and any(copy.wal for copy in copies):
         first_vaults = [database.vaults[0] for database in config.wal_databases]
         command = _command(file, "copy", "--only-wal")
-        yield _make_job(config, COPY_WAL, schedule.copy_wal, command, uses=[WAL, *first_vaults])
+        yield _make_job(config, COPY_WAL, _COPY_WAL_CRON, command, uses=[WAL, *first_vaults])
 
 
 def _vault_maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
@@ -212,12 +214,12 @@ def _vault_maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob
 
     if schedule.verify is not None:
         job = _make_job(config, VERIFY, schedule.verify, _command(file, "verify"), uses=config.vaults)
-        yield _with_volumes(config, job, limit=schedule.verify.limit)
+        yield _with_volumes(config, job)
 
     if schedule.verify_deep is not None:
         command = _command(file, "verify", "--deep")
         job = _make_job(config, VERIFY_DEEP, schedule.verify_deep, command, uses=config.vaults)
-        yield _with_volumes(config, job, limit=schedule.verify_deep.limit)
+        yield _with_volumes(config, job)
 
 
 def _cluster_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
@@ -225,11 +227,7 @@ def _cluster_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
 
     if schedule.harden is not None and (config.patches or config.failover):
-        if schedule.harden.plan:
-            command = _command(file, "harden", "--plan")
-        else:
-            command = _command(file, "harden")
-        yield _make_job(config, HARDEN, schedule.harden, command, uses=[CLUSTER_RESOURCE])
+        yield _make_job(config, HARDEN, schedule.harden, _command(file, "harden"), uses=[CLUSTER_RESOURCE])
 
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
         # This job must not delete objects from the cluster while a drill measures it.
@@ -238,57 +236,54 @@ def _cluster_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
 
     if schedule.drills is not None:
         # Drills disrupt the cluster, so no other job may run at the same time.
-        command = _command(file, "drill", "run", "--suite", schedule.drills.suite)
+        command = _command(file, "drill", "run", "--suite", "nightly")
         yield _make_job(config, DRILLS, schedule.drills, command, uses=[*config.vaults, CLUSTER_RESOURCE])
 
 
 def _rehearsal_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    settings = config.schedule.rehearsal
-    if settings is None or not config.rehearsal.budget:
+    cron = config.schedule.rehearsal
+    if cron is None or not config.rehearsal.budget:
         return
 
-    job = _make_job(config, REHEARSAL, settings, _command(file, "rehearsals", "run-due"), uses=config.vaults)
+    job = _make_job(config, REHEARSAL, cron, _command(file, "rehearsals", "run-due"), uses=config.vaults)
 
-    # Unlike other transfers of volumes, a rehearsal keeps the default limit, because its machines cost money.
-    yield _with_volumes(config, job, limit=job.limit)
+    # Unlike other transfers of volumes, a rehearsal keeps its time limit, because its machines cost money.
+    yield replace(job, transfers_volumes=bool(config.volume_vaults))
 
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    schedule = config.schedule
-
     if config.wal_databases:
         # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
-        settings = JobConfig(cron=_EVERY_TEN_MINUTES)
-        yield _make_job(config, WAL_LAG, settings, _command(file, "schedule", "wal-lag"), uses=[WAL])
+        yield _make_job(config, WAL_LAG, _WAL_LAG_CRON, _command(file, "schedule", "wal-lag"), uses=[WAL])
 
-    if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
-        yield _make_job(config, CHECK, schedule.check, _command(file, "check", "--targets"), uses=config.vaults)
+    # Hetzner retires types and images of servers within three months.
+    if any(target.provider == "hetzner" for target in config.targets.values()):
+        yield _make_job(config, CHECK, _CHECK_CRON, _command(file, "check", "--targets"), uses=config.vaults)
 
-    if schedule.notify is not None and config.notify.urls:
-        yield _make_job(config, NOTIFY, schedule.notify, _command(file, "notify"), uses=config.vaults)
+    # This reports the risks that fail no job, such as a new claim.
+    if config.notify.urls:
+        yield _make_job(config, NOTIFY, _NOTIFY_CRON, _command(file, "notify"), uses=config.vaults)
 
 
-def _make_job(
-    config: Config, kind: str, settings: JobConfig, arguments: tuple[str, ...], *, uses: Iterable[str]
-) -> ScheduledJob:
+def _make_job(config: Config, kind: str, cron: str, arguments: tuple[str, ...], *, uses: Iterable[str]) -> ScheduledJob:
     return ScheduledJob(
         name=kind,
         kind=kind,
-        times=CronSchedule(settings.cron, config.schedule.time_zone),
-        limit=settings.limit or config.schedule.limit,
+        times=CronSchedule(cron, config.schedule.time_zone),
+        limit=config.schedule.limit,
         arguments=arguments,
         uses=frozenset(uses),
     )
 
 
-def _with_volumes(config: Config, job: ScheduledJob, *, limit: float | None) -> ScheduledJob:
+def _with_volumes(config: Config, job: ScheduledJob) -> ScheduledJob:
     """Mark a job as one that transfers the volumes, if there is a cluster that may have some.
 
-    A transfer can take a day, so ``limit`` replaces the default time limit. With None, only a stall ends the job early.
+    A transfer can take a day, so such a job has no time limit. Only a stall ends it early.
     """
     if not config.volume_vaults:
         return job
-    return replace(job, limit=limit or math.inf, transfers_volumes=True)
+    return replace(job, limit=math.inf, transfers_volumes=True)
 
 
 def _command(file: Path, *words: str) -> tuple[str, ...]:

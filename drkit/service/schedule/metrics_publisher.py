@@ -12,22 +12,16 @@ from drkit.service.monitor.job_events import JobEvent, JobOutcome
 from drkit.service.schedule.job_process import run_job_process
 
 _PUBLISH_SECONDS = 180.0
-"""Longer than the timeouts of an unreachable vault and Pushgateway."""
+"""Longer than the timeout of an unreachable vault."""
 _PUBLISHED_OUTCOMES = frozenset({JobOutcome.DONE, JobOutcome.FAILED, JobOutcome.TIMED_OUT})
 """After other outcomes, either a new run starts at once or the scheduler stops."""
 
 
 def metrics_arguments(config: Config, file: Path) -> tuple[str, ...]:
     """Return the drkit arguments that publish metrics; empty if no destination is configured."""
-    options = []
-    if config.metrics.textfile is not None:
-        options += ["--textfile", str(config.metrics.textfile)]
-    if config.metrics.push is not None:
-        options += ["--push", str(config.metrics.push)]
-
-    if not options:
+    if config.metrics.textfile is None:
         return ()
-    return ("metrics", *options, "--config", str(file))
+    return ("metrics", "--textfile", str(config.metrics.textfile), "--config", str(file))
 
 
 class MetricsPublisher:

@@ -94,8 +94,8 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
         log.emit(LogLevel.INFO, "stopped")
 
 
-def run_job_once(config_file: Path | None, name: str, log: Log, *, retry_seconds: float) -> FinishedRun:
-    """Run one job now, with its record, notifications and metrics. Retry transient errors for ``retry_seconds``.
+def run_job_once(config_file: Path | None, name: str, log: Log) -> FinishedRun:
+    """Run one job now, with its record, notifications and metrics.
 
     Raises:
         UsageError: no such job is scheduled.
@@ -105,7 +105,7 @@ def run_job_once(config_file: Path | None, name: str, log: Log, *, retry_seconds
     job = require_job(config, file, name)
     context = create_context(config, file.resolve(), log)
 
-    return run_until_signal(JobRunner(job, context), retry_seconds)
+    return run_until_signal(JobRunner(job, context), retry_seconds=0)
 
 
 def run_until_signal(runner: JobRunner, retry_seconds: float) -> FinishedRun:

@@ -31,8 +31,8 @@ def read_copy_facts(site: Site, catalog: Catalog | None = None) -> tuple[CopyFac
     Args:
         catalog: what the vaults have. Without it, no source counts as overdue.
     """
-    job = site.config.schedule.copies
-    interval = longest_interval(job.cron) if job else None
+    cron = site.config.schedule.copies
+    interval = longest_interval(cron) if cron else None
     age_limit = max_age(interval, _UNSCHEDULED_SECONDS)
 
     return tuple(_read_copy(site, copy, catalog, age_limit) for copy in site.copies.values())

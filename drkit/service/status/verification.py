@@ -28,8 +28,8 @@ _DEEP_COMMAND = "drkit verify --deep"
 
 def configured_deep_interval(config: Config) -> float | None:
     """Return the longest time between two scheduled deep verifications in seconds, or None if there is no schedule."""
-    job = config.schedule.verify_deep
-    return longest_interval(job.cron) if job else None
+    cron = config.schedule.verify_deep
+    return longest_interval(cron) if cron else None
 
 
 def verification_age_limit(facts: StatusFacts) -> float:

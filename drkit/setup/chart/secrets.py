@@ -2,8 +2,7 @@
 
 ``drkit init`` and ``drkit adopt`` write them, and so do the commands that change a key.
 
-The keys are divided into *groups*, with one Secret each, so that a pod mounts only what it needs. For example, the pod
-that backs up databases does not get the signing key. It gets a *delegated* key, which can sign only database backups.
+Hetzner's write tokens have a Secret of their own, which the pods that back up, verify, copy and prune do not mount.
 """
 
 from __future__ import annotations
@@ -27,11 +26,9 @@ from drkit.common.values import Value, to_document
 from drkit.config.cluster_identity import expected_uid
 from drkit.config.in_pod import (
     AUTHORITIES_KEY,
-    DATABASES_SIGNING_KEY,
     RECOVERY_RECORD_KEY,
     SETUP_KEY,
     PodSetup,
-    database_vaults,
     secret_key,
     write_credentials,
 )
@@ -43,44 +40,20 @@ from drkit.config.sections import Server
 from drkit.drill.scenario_files import DIRECTORY as SCENARIO_DIRECTORY
 from drkit.recovery.collect import SIGNING_KEY, read_reference
 from drkit.recovery.key import read_record
-from drkit.service.in_cluster.chart_release import SERVICE, ChartRelease, chart_settings
+from drkit.service.in_cluster.chart_release import SERVICE, ChartRelease
 from drkit.setup.chart.values import require_read_credentials, require_usable_in_pods
-from drkit.sources.kinds import database_kinds
 from drkit.vault.points import signing
 
-GROUPS = (
-    "setup",
-    "databases",
-    "cluster",
-    "signing",
-    "nodes",
-    "targets",
-    "drills",
-    "rehearsals",
-    "prune",
-    "service",
-    "copies",
-)
-"""The names of the Secrets, after their prefix. ``cronjobs/README.md`` says which pod mounts which."""
-_GROUP_BY_SECTION = {
-    "cluster": "nodes",
-    "copies": "copies",
-    "databases": "databases",
-    "dns": "nodes",
-    "drills": "drills",
-    "notify": "service",
-    "targets": "targets",
-    SIGNING_KEY: "signing",
-}
-"""The group for the keys in each section of ``drkit.yaml``. Those in ``vaults`` go to several groups."""
+KEYS_SECRET = "drkit-keys"  # noqa: S105 - a name
+WRITE_TOKENS_SECRET = "drkit-write-tokens"  # noqa: S105 - a name
 _SCENARIOS_CONFIG_MAP = "drkit-scenarios"
 _RESTRICTED_POD_SECURITY = {
     "pod-security.kubernetes.io/enforce": "restricted",
     "pod-security.kubernetes.io/warn": "restricted",
 }
 
-SecretGroups = dict[str, dict[str, bytes]]
-"""The entries of each group, such as ``{"cluster": {"vaults.cluster.passphrase": b"…"}}``."""
+SecretEntries = dict[str, dict[str, bytes]]
+"""The entries of each Secret, such as ``{"drkit-keys": {"vaults.cluster.passphrase": b"…"}}``."""
 
 _log = logging.getLogger(__name__)
 
@@ -104,23 +77,21 @@ def update_secrets(file: Path) -> bool:
     """
     config = load_config(file)
     release = ChartRelease.of(config)
-    prefix = chart_settings(config).secret_prefix
 
-    stored_setup = _read_entry(release, f"{prefix}-setup", SETUP_KEY)
-    delegated_key = _read_entry(release, f"{prefix}-databases", DATABASES_SIGNING_KEY)
+    stored_setup = _read_entry(release, KEYS_SECRET, SETUP_KEY)
     restore = query_restore_id(release.api)
     _require_adopted(config, restore, stored_setup)
 
     machines = (*cluster_machines(config.cluster, release.api), *etcd_machines(config.cluster))
-    groups = collect_secrets(file, machines, restore, delegated_key)
+    secrets = collect_secrets(file, machines, restore)
 
     namespace = _manifest("Namespace", release.namespace, labels=_RESTRICTED_POD_SECURITY)
     release.api.apply(f"/api/v1/namespaces/{release.namespace}", namespace, dry_run=False)
 
     has_changed = False
-    for group, entries in groups.items():
+    for name, entries in secrets.items():
         data = {key: base64.b64encode(content).decode() for key, content in entries.items()}
-        has_changed |= _write_data(release, "Secret", f"{prefix}-{group}", data)
+        has_changed |= _write_data(release, "Secret", name, data)
     has_changed |= _write_scenarios(release, file)
 
     # Without a restart, the kubelet takes a minute to update the mounted files.
@@ -151,67 +122,41 @@ def _require_adopted(config: Config, restore: str, stored_setup: bytes) -> None:
         raise PreflightFailed(f"restore {restore} has built this cluster, and it is not adopted", "drkit adopt")
 
 
-def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegated: bytes = b"") -> SecretGroups:
+def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str) -> SecretEntries:
     """Return the entries of each Secret, as read from this machine.
 
     Args:
         restore: the id of the restore that has built the cluster; empty for the original cluster.
-        delegated: the delegated key that the cluster has now. It is kept if the current signing key has issued it.
     """
     config = load_config(file)
     require_usable_in_pods(config)
     require_read_credentials(config)
 
     recovery = read_record(file)
-    signer = signing.existing_signer(config)
-    if recovery is None or signer is None:
+    if recovery is None or signing.existing_signer(config) is None:
         raise PreflightFailed("drkit dies with the cluster, so it needs a recovery key", "drkit init")
 
-    groups: SecretGroups = {group: {} for group in GROUPS}
-    for setting, content in _read_keys(config, nodes):
-        group = _group_of(config, setting)
-        groups[group][secret_key(config, setting)] = content
-
-    for name in config.vaults.keys() - config.derived_vaults.keys():
-        setting = ("vaults", name, "passphrase")
-        if pending := fetch_beside(config.vaults[name].passphrase, NEXT_SUFFIX):  # a rotation is under way
-            groups[_group_of(config, setting)][secret_key(config, setting) + NEXT_SUFFIX] = pending.encode()
-
-    groups["signing"][RECOVERY_RECORD_KEY] = _as_json(recovery)
-
-    setup = _describe_cluster(config, nodes, restore)
     trusted_keys = "".join(f"{key}\n" for key in sorted(signing.load_verifier(config).keys))
-    groups["setup"] = {
-        SETUP_KEY: _as_json(setup),
+    keys = {
+        SETUP_KEY: _as_json(_describe_cluster(config, nodes, restore)),
+        RECOVERY_RECORD_KEY: _as_json(recovery),
         f"{SIGNING_KEY}.pub": trusted_keys.encode(),
         AUTHORITIES_KEY: private_authorities(),
     }
 
-    # A delegated key contains the public key of its issuer.
-    if signer.public.encode() not in delegated:
-        _log.info("delegating a new key for database backups: the cluster has none from the current signing key")
-        delegated = signer.delegate(database_kinds()).encode()
-    groups["databases"][DATABASES_SIGNING_KEY] = delegated
+    write_tokens = {}
+    for setting, content in _read_keys(config, nodes):
+        if setting in write_credentials(config):
+            write_tokens[secret_key(config, setting)] = content
+        else:
+            keys[secret_key(config, setting)] = content
 
-    return groups
+    for name in config.vaults.keys() - config.derived_vaults.keys():
+        if pending := fetch_beside(config.vaults[name].passphrase, NEXT_SUFFIX):  # a rotation is under way
+            keys[secret_key(config, ("vaults", name, "passphrase")) + NEXT_SUFFIX] = pending.encode()
 
-
-def _group_of(config: Config, setting: KeyPath) -> str:
-    """Return the group for a setting such as ``("vaults", "cluster", "ssh", "key")``."""
-    section = str(setting[0])
-    if section == "targets" and setting in write_credentials(config):
-        return "rehearsals"
-    if section != "vaults":
-        return _GROUP_BY_SECTION[section]
-
-    _, vault, vault_setting, *_ = setting
-    key = setting[-1]
-    if key == "prune_key":
-        return "prune"
-    if vault_setting == "storage_box":
-        return "service"
-
-    return "databases" if vault in database_vaults(config) else "cluster"
+    # A waiting pod starts once it sees the new SETUP_KEY, so that Secret is written last.
+    return {WRITE_TOKENS_SECRET: write_tokens, KEYS_SECRET: keys}
 
 
 def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyPath, bytes]]:
@@ -226,7 +171,7 @@ def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyP
 
     # A pod reaches the API server with its service account, so it needs no kubeconfig.
     skipped_settings = {*known_hosts_files, ("cluster", "kubeconfig")}
-    skipped_settings |= {setting for setting, writers in write_credentials(config).items() if not writers}
+    skipped_settings |= {setting for setting, is_needed in write_credentials(config).items() if not is_needed}
     for reference in find_secret_references(config):
         if reference.config_path not in skipped_settings:
             yield reference.config_path, read_reference(reference)

@@ -5,17 +5,13 @@ With the chart, pods in the cluster run the scheduled jobs instead of this machi
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from ruamel.yaml import YAML
 
 from drkit.cluster.nodes.owner_keys import is_personal
-from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import safe_yaml
 from drkit.common.errors import ConfigurationError
 from drkit.config import secrets
@@ -23,19 +19,13 @@ from drkit.config.dns_section import CLOUDFLARE
 from drkit.config.kubernetes_section import KubernetesConfig
 from drkit.config.loader import block_style, load_config, read_config_text, update_config
 from drkit.config.model import Config
-from drkit.config.sections import CnpgDatabase, DsnDatabase, Secret
-from drkit.interfaces.source_discovery import start_discovery
-from drkit.service.in_cluster.chart_release import ChartRelease, chart_settings
+from drkit.config.sections import Secret
 from drkit.service.monitor.deliveries import backup_switches
 from drkit.setup.discover import DNS_READ_TOKEN_VARIABLE, READ_TOKEN_VARIABLE
-from drkit.sources.inventory.run import current_inventory
 
 VALUES_FILE = "values.yaml"
-_POSTGRESQL_PORT = 5432
 _MISSING = object()
 """Differs from every value in a YAML document."""
-
-_log = logging.getLogger(__name__)
 
 
 def enable_chart(file: Path) -> None:
@@ -107,61 +97,6 @@ def require_dead_mans_switch(config: Config) -> None:
     if not backup_switches(config):
         message = "drkit dies with the cluster, so it needs a dead man's switch outside, such as healthchecks.io"
         raise ConfigurationError(message, "PING_URL=https://… drkit init")
-
-
-def add_chart_settings(file: Path) -> Iterator[str]:
-    """Add what the chart's templates cannot find out: the namespaces with data, and the ports in secrets.
-
-    The chart gives its pods access to the databases in these namespaces, and its NetworkPolicies allow these ports.
-
-    Yields:
-        A message for the user if namespaces were added. The work is done only as the caller iterates.
-
-    Raises:
-        ConfigurationError: drkit's own namespace has a database, or a secret cannot be read.
-    """
-    config = load_config(file)
-    settings = chart_settings(config)
-
-    inventory = current_inventory(replace(start_discovery(config), api=ChartRelease.of(config).api))
-
-    namespaces = inventory.namespaces_with_commands()
-    namespaces |= {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
-    namespaces |= {entry.ref.namespace for entry in config.pod_databases}
-    if settings.namespace in namespaces:
-        message = f"kubernetes.namespace: the administrators of a database in {settings.namespace} could read all keys"
-        raise ConfigurationError(message, "choose a namespace that only drkit uses")
-
-    new_namespaces = sorted(namespaces.difference(settings.database_namespaces))
-    if new_namespaces:
-        update_config(file, {("kubernetes", "database_namespaces"): [*settings.database_namespaces, *new_namespaces]})
-        yield f"the pods may read the databases in {', '.join(new_namespaces)}"
-
-    new_namespaces = sorted(inventory.namespaces_with_network_volumes().difference(settings.volume_namespaces))
-    if new_namespaces:
-        update_config(file, {("kubernetes", "volume_namespaces"): [*settings.volume_namespaces, *new_namespaces]})
-        yield f"the pods may mount the unused volumes in {', '.join(new_namespaces)}"
-
-    new_ports = set(_ports_in_secrets(config)).difference(settings.ports)
-    if new_ports:
-        _log.info("adding %d ports to kubernetes.ports: notifications or databases use them", len(new_ports))
-        update_config(file, {("kubernetes", "ports"): sorted({*settings.ports, *new_ports})})
-
-
-def _ports_in_secrets(config: Config) -> Iterator[int]:
-    """Yield the ports in the URLs for notifications and in the connection strings of databases."""
-    for secret in (*config.notify.urls, *config.notify.ping.values()):
-        with suppress(ValueError):  # some services have a token with a colon in place of the host
-            url = urlsplit(secrets.fetch(secret, "notify"))
-            if url.port:
-                yield url.port
-
-    for entry in config.databases:
-        if isinstance(entry, DsnDatabase):
-            dsn = parse_dsn(secrets.fetch(entry.dsn, entry.name), entry.name)
-            # A connection string can list a port for each of several hosts. An empty one means the default.
-            for port in dsn.parameters.get("port", "").split(","):
-                yield int(port or _POSTGRESQL_PORT)
 
 
 def link_values(file: Path, directory: Path) -> Iterator[str]:

@@ -62,7 +62,7 @@ def cluster_access_checks(config: Config) -> list[CheckSpec]:
     if api:
         checks += cnpg_checks(config, api)
         discover = cache(lambda: replace(start_discovery(config), api=api))
-        checks += volume_checks(config, api, discover)
+        checks += volume_checks(discover)
         checks += _dump_checks(config, api, discover)
         checks += permission_checks(config, api)
 

@@ -46,8 +46,8 @@ def _check_lock(config: Config, copy: StoredCopy) -> Finding:
     prove_lock(copy, datetime.now(UTC))  # raises if the bucket lets drkit delete a locked test object
 
     lock_seconds = copy.settings.keep
-    if job := config.schedule.copies:
-        seconds_between_copies = longest_interval(job.cron) or 0  # no warning for a schedule that never runs
+    if cron := config.schedule.copies:
+        seconds_between_copies = longest_interval(cron) or 0  # no warning for a schedule that never runs
         if seconds_between_copies >= lock_seconds:
             message = f"each lock ends after {format_age(lock_seconds)}, before the next copy is made"
             return warning(message, f"raise copies.{copy.name}.keep, or copy more often with schedule.copies")
@@ -104,8 +104,7 @@ def _estimate_size(file: Path, name: str) -> Finding:
 
 def _runs_in_a_month(config: Config, now: datetime) -> int:
     """Count the copies of the next month. Without a schedule, assume that the user starts one each day."""
-    job = config.schedule.copies
-    schedule = CronSchedule(job.cron if job else _DAILY_CRON)
+    schedule = CronSchedule(config.schedule.copies or _DAILY_CRON)
 
     runs = 0
     due = next_due_time(schedule, now)

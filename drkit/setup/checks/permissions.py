@@ -14,7 +14,6 @@ from drkit.cluster.kube.access_review import (
     DATABASES_RBAC_FILE,
     DRILLS_RBAC_FILE,
     READ_RBAC_FILE,
-    VOLUME_JOBS_RBAC_FILE,
     ApiPermission,
     is_allowed,
     load_permissions,
@@ -123,8 +122,6 @@ def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
     configured = {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
     configured |= {entry.ref.namespace for entry in config.pod_databases}
     configured |= {entry.namespace for entry in config.command_sources}
-    if config.kubernetes:
-        configured.update(config.kubernetes.database_namespaces)
     if last := last_inventory(config).read():
         configured |= {server.workload.namespace for server in last.servers}
 
@@ -143,17 +140,12 @@ def _check_volume_permissions(config: Config, api: KubeApi) -> Finding:
     if missing := missing_permissions(api, hint_by_permission):
         raise _refusal(missing, hints={hint_by_permission[permission] for permission in missing})
 
-    return passed(f"all {len(hint_by_permission)} for Jobs and hooks")
+    return passed(f"all {len(hint_by_permission)} for hooks")
 
 
 def _volume_permissions(config: Config) -> dict[ApiPermission, str]:
-    """Return what the Jobs and the hooks of volumes need, each with the hint that says how to grant it."""
+    """Return what the hooks of volumes need, each with the hint that says how to grant it."""
     hint_by_permission = {}
-
-    if config.volume_job_image:
-        for permission in load_permissions(VOLUME_JOBS_RBAC_FILE):
-            in_job_namespace = replace(permission, namespace=config.volume_job_namespace)
-            hint_by_permission[in_job_namespace] = rbac_hint(VOLUME_JOBS_RBAC_FILE)
 
     for entry in config.volumes:
         if not entry.hooks:
@@ -181,6 +173,8 @@ def _check_excess(config: Config, api: KubeApi) -> Finding:
     """Warn of the dangerous permissions that the account has although this configuration does not need them."""
     if config.cluster.kubeconfig == "ssh":
         return skipped("drkit uses the k3s server's administrator account over SSH and stores no token")
+    if config.is_in_pod:
+        return skipped("the Helm chart brings its own role")
 
     hint = f"use an account with only the permissions that drkit needs; see {RBAC_DIRECTORY}/{READ_RBAC_FILE}"
     if is_allowed(api, _CLUSTER_ADMIN):

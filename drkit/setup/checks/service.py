@@ -32,24 +32,10 @@ _HEALTH_HINT = "check the application, or correct the URL under health in drkit.
 
 
 def metrics_checks(config: Config) -> list[CheckSpec]:
-    """Return checks of the metrics destinations. They only warn, because jobs run without metrics."""
-    checks = []
-    if config.metrics.push is not None:
-        checks.append(CheckSpec("metrics.push", partial(_check_pushgateway, config.metrics.push), warn_only=True))
-    if config.metrics.textfile is not None:
-        checks.append(CheckSpec("metrics.textfile", partial(_check_textfile, config.metrics.textfile), warn_only=True))
-
-    return checks
-
-
-def _check_pushgateway(url: str) -> Finding:
-    """Query the readiness endpoint (https://github.com/prometheus/pushgateway#management-api)."""
-    response = probe_url(f"{url.rstrip('/')}/-/ready")
-
-    message = f"{url}: {response.message}"
-    if not response.healthy:
-        return warning(message, "check that the Pushgateway is running and reachable from this machine")
-    return passed(message)
+    """Return a check of the file for metrics, if there is one. It only warns, because jobs run without metrics."""
+    if config.metrics.textfile is None:
+        return []
+    return [CheckSpec("metrics.textfile", partial(_check_textfile, config.metrics.textfile), warn_only=True)]
 
 
 def _check_textfile(path: Path) -> Finding:

@@ -39,7 +39,7 @@ from drkit.sources.inventory.server_processes import (
     find_server_processes,
 )
 from drkit.sources.inventory.storage import ClusterStorage, Mount
-from drkit.sources.inventory.time_limit import TimeLimit
+from drkit.sources.inventory.time_limit import run_with_time_limit
 from drkit.sources.inventory.volumes import FoundVolume
 from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, without_kind
 from drkit.vault.points.applications import DataItem, Protection
@@ -130,10 +130,8 @@ def find_database_servers(
         candidate.server = candidate.server.replace(source=source)
         taken_names.add(source)
 
-    limit = TimeLimit(_PROBE_SECONDS)
-
     def probe(candidate: _Candidate) -> FoundServer:
-        return _probe(config, api, candidate, earlier.get(candidate.server.key), limit)
+        return _probe(config, api, candidate, earlier.get(candidate.server.key))
 
     with process.thread_pool(_MAX_WORKERS, "probe databases") as pool:
         found = [*pool.map(probe, candidates), *absent]
@@ -212,9 +210,7 @@ def _may_come_back(server: DatabaseServer, storage: ClusterStorage, processes: S
     return bool(mounts) and not runs_something_else
 
 
-def _probe(
-    config: Config, api: KubeClient, candidate: _Candidate, earlier: DatabaseServer | None, limit: TimeLimit
-) -> FoundServer:
+def _probe(config: Config, api: KubeClient, candidate: _Candidate, earlier: DatabaseServer | None) -> FoundServer:
     server = candidate.server
     is_wanted = is_configured(config, server)
 
@@ -224,7 +220,7 @@ def _probe(
 
     try:
         ask = partial(_ask_instances, config, api, candidate, is_trusted=is_wanted or earlier is not None)
-        return limit.run(server.workload.namespace, ask)
+        return run_with_time_limit(_PROBE_SECONDS, ask)
     except SourceFailed as error:
         _log.info("the database server in %s does not answer as it should: %s", server.workload, error.message)
         if earlier is not None or is_wanted:

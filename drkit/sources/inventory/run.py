@@ -29,7 +29,6 @@ from drkit.sources.inventory.record import InventoryRecord, last_inventory
 from drkit.sources.inventory.storage import ClusterStorage, annotations_of, read_storage
 from drkit.sources.inventory.volumes import FoundVolume, find_volumes
 from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, belongs_to
-from drkit.sources.volumes.claims import find_network_volumes
 from drkit.vault.points.applications import Protection
 
 _log = logging.getLogger(__name__)
@@ -61,19 +60,6 @@ class Inventory:
                 paths[found.server.source] += found.server.paths[volume]
 
         return dict(paths)
-
-    def namespaces_with_commands(self) -> set[str]:
-        """Return the namespaces in whose pods a backup runs a dump or a hook."""
-        servers = [found.server for found in self.servers if found.protection is not Protection.SKIPPED]
-        namespaces = {server.workload.namespace for server in servers}
-        namespaces |= {ref.namespace for ref, is_backed_up in self.clusters.items() if is_backed_up}
-        return namespaces | {volume.ref.namespace for volume in self.volumes if volume.options.hooks}
-
-    def namespaces_with_network_volumes(self) -> set[str]:
-        """Return the namespaces in which a backup has to mount a volume while no pod does."""
-        claims = [self.storage.claims[volume.ref] for volume in self.volumes if volume.is_backed_up and not volume.host]
-        network_volumes = find_network_volumes(self.storage.volumes.values(), claims)
-        return {Ref.parse(volume.claim).namespace for volume in network_volumes}
 
     def has_workload(self, workload: Ref) -> bool:
         """Return whether a workload that a dump could be made in exists. Its name has no kind."""

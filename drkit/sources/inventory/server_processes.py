@@ -24,7 +24,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import PipeReader
 from drkit.sources.inventory.ask_nodes import ask_nodes
-from drkit.sources.inventory.time_limit import TimeLimit
+from drkit.sources.inventory.time_limit import run_with_time_limit
 
 _log = logging.getLogger(__name__)
 
@@ -146,21 +146,20 @@ def find_server_processes(
             for container_id in server.container_ids:
                 by_node_and_id[node, container_id].append(server)
 
-    limit = TimeLimit(_CONTAINER_SECONDS)
     found: ServersByContainer = {}
     for container in containers:
         node = fields.text(container.pod, "spec", "nodeName")
         if container.id and node in outputs:
             found[container.key] = by_node_and_id[node, container.id]
-        elif not container.id and (inside := _ask_container(api, container, pattern, limit)) is not None:
+        elif not container.id and (inside := _ask_container(api, container, pattern)) is not None:
             found[container.key] = list(parse_processes(inside))
 
     return found
 
 
-def _ask_container(api: KubeClient, container: Container, pattern: str, limit: TimeLimit) -> str | None:
+def _ask_container(api: KubeClient, container: Container, pattern: str) -> str | None:
     try:
-        return limit.run(fields.namespace(container.pod), partial(_run_script, api, container, pattern))
+        return run_with_time_limit(_CONTAINER_SECONDS, partial(_run_script, api, container, pattern))
     except SourceFailed as error:
         _log.info("cannot look for a database server in %s: %s", "/".join(container.key), error.message)
         return None

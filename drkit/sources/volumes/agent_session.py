@@ -59,7 +59,7 @@ main()
 
 
 class AgentProcess(Protocol):
-    """A running agent, on a node or in a pod."""
+    """A running agent."""
 
     def fileno(self) -> int:
         """Return the file descriptor from which its stdout is read."""
@@ -76,20 +76,18 @@ class AgentProcess(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class AgentLocation:
-    """Where the agent runs: on a node, in the pod of a Job, or on this machine.
+    """Where the agent runs: on a node, or on this machine.
 
     Attributes:
         name: the name of the machine, for messages.
         start: starts the Python interpreter that has Borg, with these arguments.
         directory: the volume's path there.
-        cache: the directory for Borg's cache of the volume's repository.
         is_local: whether the agent is a process of this machine, which needs no keys of its own.
     """
 
     name: str
     start: Callable[[Sequence[str]], AbstractContextManager[AgentProcess]]
     directory: str
-    cache: str = ""
     is_local: bool = False
 
 

@@ -8,17 +8,15 @@ from dataclasses import replace
 from functools import partial
 
 from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
-from drkit.cluster.kube.api import KubeClient, rbac_hint
+from drkit.cluster.kube.api import rbac_hint
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.runtime import ensure_python
 from drkit.common.check_runner import CheckSpec
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import join_truncated
-from drkit.config.model import Config
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.sources.volumes.discover import claim_sources
-from drkit.sources.volumes.job import uses_jobs
 
 _MAX_LISTED = 8
 _UPLOAD_SECONDS = 900.0
@@ -27,11 +25,11 @@ _PARALLEL_NODES = 4
 Discover = Callable[[], DiscoveryCall]
 
 
-def volume_checks(config: Config, api: KubeClient, discover: Discover) -> list[CheckSpec]:
+def volume_checks(discover: Discover) -> list[CheckSpec]:
     """Return the checks for the volumes that a backup would find."""
     return [
         CheckSpec("volumes", partial(check_volumes, discover)),
-        CheckSpec("Borg for volumes", partial(_check_borg, config, api, discover), timeout=_UPLOAD_SECONDS),
+        CheckSpec("Borg for volumes", partial(_check_borg, discover), timeout=_UPLOAD_SECONDS),
     ]
 
 
@@ -41,11 +39,8 @@ def check_volumes(discover: Discover) -> str:
     return join_truncated(places, _MAX_LISTED) or "the cluster has no volume yet"
 
 
-def _check_borg(config: Config, api: KubeClient, discover: Discover) -> str:
-    """Fill the cache of each node as a backup would, unless Jobs read the volumes."""
-    if uses_jobs(api, config):
-        return f"in Jobs with the image {config.volume_job_image}"
-
+def _check_borg(discover: Discover) -> str:
+    """Fill the cache of each node as a backup would."""
     nodes = _nodes_with_volumes(discover)
     if not nodes:
         return "no node has a volume yet"

@@ -23,7 +23,7 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.config.volume_section import VolumeHooks
 from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall
-from drkit.sources.volumes.agent_session import AgentLocation, AgentTask
+from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, OpenedAccess, VolumeDirectory
 from drkit.sources.volumes.claims import HostDirectory
 from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
@@ -165,11 +165,11 @@ class ClaimSource(LinkedSource):
         self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
     ) -> StoredVolume:
         """Store the files between the user's commands ``before`` and ``after``. A missing repository is created."""
-        agent = NodeAgent(config=call.config, api=self.api, directory=directory, repository=call.repository, warn=warn)
+        agent = NodeAgent(directory=directory, repository=call.repository)
 
         def back_up() -> StoredVolume:
             with quiet_moment(self.api, self.access, self.hooks):
-                return self._read_until_quiet(call, agent, previous)
+                return self._read_until_quiet(call, agent, previous, warn)
 
         if previous is None:
             call.create_repository()
@@ -181,9 +181,11 @@ class ClaimSource(LinkedSource):
             warn("its repository was deleted, with all its earlier backups; a new one was created")
             return back_up()
 
-    def _read_until_quiet(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None) -> StoredVolume:
+    def _read_until_quiet(
+        self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None, warn: Callable[[str], None]
+    ) -> StoredVolume:
         """Return the last of up to ``_MAX_READS`` archives. ``drkit prune`` removes the earlier ones."""
-        reads = [self._read(call, agent, previous, stop=False)]
+        reads = [self._read(call, agent, previous)]
 
         while not reads[-1].was_quiet and len(reads) < _MAX_READS:
             may_be_torn = bool(reads[-1].copied_while_running)
@@ -193,19 +195,12 @@ class ClaimSource(LinkedSource):
             # The pods are stopped only once, and only if reading again while they run has not helped.
             must_stop = self.stop and len(reads) == _MAX_READS - 1
             _log.info("reading %s again: its files have changed meanwhile", self.name)
-            reads.append(self._read(call, agent, None, stop=must_stop))
+            with ExitStack() as stack:
+                if must_stop:
+                    self._stop_pods(stack, warn)
+                reads.append(self._read(call, agent, None))
 
         return reads[-1].replace(added=sum(read.added for read in reads))
-
-    def _read(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None, *, stop: bool) -> StoredVolume:
-        with ExitStack() as stack:
-
-            def create_task(location: AgentLocation) -> AgentTask:
-                if stop:  # only now, so that the application does not wait for a Job to start
-                    self._stop_pods(stack, agent.warn)
-                return self._backup_task(call, previous, location)
-
-            return agent.run(create_task, StoredVolume)
 
     def _stop_pods(self, stack: ExitStack, warn: Callable[[str], None]) -> None:
         """Stop the pods until ``stack`` ends. If that fails, a doubtful backup is still better than none."""
@@ -214,14 +209,14 @@ class ClaimSource(LinkedSource):
         except SourceFailed as error:
             warn(error.message)
 
-    def _backup_task(self, call: TransferCall, previous: LastBackup | None, location: AgentLocation) -> AgentTask:
+    def _read(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None) -> StoredVolume:
         previous_archive = None
         if previous is not None:
             previous_archive = previous.stored.model_dump(
                 include={"archive", "archive_id", "listing", "files", "bytes", "sqlite"}
             )
 
-        return AgentTask(
+        task = AgentTask(
             function="create:back_up",
             arguments={
                 "archive": new_point_id(call.clock.now()),
@@ -229,11 +224,12 @@ class ClaimSource(LinkedSource):
                 "exclude": list(self.exclude),
                 "dumped": [path for paths in self.dumps.values() for path in paths],
                 "compression": call.repository.repository.compression,
-                "cache": location.cache,
+                "cache": agent.cache,
             },
             progress=call.task,
             stall_seconds=call.config.stall_timeout,
         )
+        return agent.run(task, StoredVolume)
 
     def _describe(
         self, stored: StoredVolume, directory: VolumeDirectory, storage_class: str, warnings: list[str]

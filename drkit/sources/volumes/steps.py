@@ -136,17 +136,9 @@ class _ClaimStep(Step):
         )
 
         with open_repository(call.vault, source) as repository:
-            agent = NodeAgent(
-                config=context.config,
-                api=admin_api(call),
-                directory=directory,
-                repository=repository,
-                warn=call.warn,
-                writable=True,
-                is_new_node=bool(context.shared(TargetMachines).planned),
-                is_isolated=context.policies.isolates_workloads,
-            )
-            return agent.run(lambda _: task, result)
+            is_new_node = bool(context.shared(TargetMachines).planned)
+            agent = NodeAgent(directory=directory, repository=repository, writable=True, is_new_node=is_new_node)
+            return agent.run(task, result)
 
     def warn_if_unpinned(self, call: StepCall, directory: VolumeDirectory) -> None:
         if directory.is_unpinned and len(inventory.list_nodes(admin_api(call))) > 1:

@@ -360,13 +360,9 @@ def _newest_first(points: Sequence[Point]) -> list[Point]:
     For example, A is stored on Monday but dated Friday. Tuesday's backup B finds it, and names it in ``follows``.
     B is then the newest point.
     """
-    cluster_point_ids = {point.id for point in points if point.has_group(CLUSTER)}
-
     corrected_dates: dict[str, datetime] = {}
     for follower in sorted(points, key=lambda point: point.created):
         for earlier_id in follower.summary.follows:
-            if follower.summary.delegated and earlier_id in cluster_point_ids:
-                continue  # the key of a job for databases must not be able to reorder the backups of the cluster
             corrected_dates.setdefault(earlier_id, follower.created)
 
     def rank(point: Point) -> tuple[datetime, bool, str]:

@@ -1,7 +1,6 @@
 """The descriptor of a recovery point: the signed list of its sources and their archives.
 
-A backup stores the descriptor last, which *seals* the point. A job that backs up only databases may sign it with a
-*delegated key*: one that the main key has certified for databases alone. Decoding enforces that limit.
+A backup stores the descriptor last, which *seals* the point.
 
 A descriptor is stored in two forms, each with its own signature:
 
@@ -20,7 +19,6 @@ import hashlib
 import json
 import re
 import zlib
-from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
@@ -28,7 +26,7 @@ from typing import Any, NamedTuple, TypeVar
 from drkit.common import formats
 from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.common.values import Timestamp, Value, to_document
-from drkit.config.sections import CLUSTER, DATABASES
+from drkit.config.sections import CLUSTER
 from drkit.vault.points.applications import Application
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
@@ -312,8 +310,6 @@ class Summary(Value):
     keep_until: Timestamp | None = None
     note: str = ""
     configuration: int = 0
-    delegated: bool = False
-    """Whether it is signed with a delegated key, which has no authority over backups of the cluster. Set on reading."""
 
     @property
     def complete_sources(self) -> tuple[SourceEntry, ...]:
@@ -361,21 +357,6 @@ class _UnverifiedSummary(Value):
     key: Any
 
 
-class _UnverifiedSources(Value):
-    """The field of a descriptor or a summary that decides whether a delegated key may sign it."""
-
-    sources: Any
-
-
-class _UnverifiedEntry(Value):
-    """The fields of a ``SourceEntry`` that decide whether a delegated key may sign it."""
-
-    name: str
-    kind: str
-    traits: SourceTraits
-    linked: Any = None
-
-
 class _VerificationSubject(Value):
     """The field that ties a stored ``Verification`` to its recovery point."""
 
@@ -421,7 +402,7 @@ def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> 
 
     # The signature covers the raw document, including any field that this version's model would drop.
     body = envelope.descriptor
-    verifier.check(canonical_json(body), envelope.key, envelope.signature, database_kinds=_database_kinds(body))
+    verifier.check(canonical_json(body), envelope.key, envelope.signature)
     return _parse(Descriptor, body)
 
 
@@ -458,11 +439,8 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
     except (ValueError, RecursionError) as error:
         raise VerificationFailed(_MALFORMED) from error
 
-    verifier.check(body, key, signature, database_kinds=_database_kinds(document))
-
-    # A key that has passed the check is either trusted itself, or certified by a trusted key.
-    is_delegated = key not in verifier.keys
-    return _parse(Summary, {**document, "delegated": is_delegated})
+    verifier.check(body, key, signature)
+    return _parse(Summary, document)
 
 
 def linked_repositories(comment: str, vault: str, archive_ids: set[str]) -> set[str]:
@@ -537,32 +515,6 @@ def _unpack_summary(comment: str) -> tuple[bytes, str]:
         raise VerificationFailed(_MALFORMED)
 
     return body, signature
-
-
-def _database_kinds(document: Any) -> set[str] | None:
-    """Return the kinds of a document's sources, or None if a delegated key may not sign one of the sources.
-
-    The signature is not checked yet, so the document may have any shape.
-    """
-    with suppress(TypeError, ValueError):
-        sources = _UnverifiedSources.model_validate(document).sources
-        entries = [_UnverifiedEntry.model_validate(source) for source in sources]
-        if all(_is_database(entry) for entry in entries):
-            return {entry.kind for entry in entries}
-
-    return None
-
-
-def _is_database(entry: _UnverifiedEntry) -> bool:
-    """Return whether an unverified entry is one that a delegated key may sign."""
-    kind_in_name, _, _ = entry.name.partition("/")
-    if kind_in_name != entry.kind or entry.linked:
-        return False
-
-    # With other traits, a source that a thief of the key has planted could stay in every restore,
-    # even after the thief has lost access.
-    traits = entry.traits
-    return traits.group == DATABASES and traits.removable and not traits.usable_if_partial and not traits.listed_with
 
 
 def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:

@@ -274,11 +274,9 @@ def superseded_points(points: Sequence[Point]) -> list[Point]:
     """Return the backups of a cluster that a restore has replaced.
 
     ``restored_by`` is the id of the restore that built a point's cluster, and is empty for the original cluster. The
-    ids sort by time, so the greatest is that of the current cluster. A point with a delegated signature cannot name it,
-    because that key belongs to a job for databases, and has no authority over backups of the cluster.
+    ids sort by time, so the greatest is that of the current cluster.
     """
-    restores = (point.summary.restored_by for point in points if not point.summary.delegated)
-    last_restore = max(restores, default="")
+    last_restore = max((point.summary.restored_by for point in points), default="")
 
     return [point for point in points if point.summary.restored_by < last_restore]
 

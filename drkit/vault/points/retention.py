@@ -140,8 +140,8 @@ def _made_by_hand(points: Sequence[Point], rules: RetentionPolicy, vault: str) -
 def _with_newest_time(points: Sequence[Point], vault: str) -> Iterator[tuple[Point, datetime]]:
     """Yield each point with the time from which its age is measured, once for each group that it has in the vault.
 
-    Each group has its own newest point. Otherwise a delegated key, which signs only databases, could make the backups
-    of the cluster expire with a false date.
+    Each group has its own newest point. Otherwise the backups of the databases would make those of the cluster expire
+    while the job for the cluster fails.
     """
     for group in SOURCE_GROUPS:
         in_group = [point for point in points if _has_tried(point, vault, group)]

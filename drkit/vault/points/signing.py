@@ -1,15 +1,6 @@
 """Ed25519 signatures: signing of descriptors and records, and verification against trusted public keys.
 
 A public key is written as ``ed25519:BASE64``. Each signed document names the public key that has signed it.
-
-The main signing key can certify a *delegated key*, which is valid only for the recovery points and the WAL of
-databases. The Helm chart's pods that back up only databases get such a key, so that a thief of it cannot forge a backup
-of the cluster. A delegated key's public form carries its certificate, so verifiers need no new trusted key:
-
-    ISSUER KEY KINDS CERTIFICATE
-
-``ISSUER`` and ``KEY`` are the main and the delegated public key. ``KINDS`` lists the kinds of source that ``KEY`` may
-sign, with commas. ``CERTIFICATE`` is the issuer's signature of ``KEY`` and ``KINDS``.
 """
 
 from __future__ import annotations
@@ -17,7 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,8 +28,6 @@ _log = logging.getLogger(__name__)
 
 _MALFORMED = "the signed record is malformed"
 _KEY_PREFIX = "ed25519:"
-_DELEGATION_HEADER = "Delegation: "
-"""In the file of a delegated key, this and the key's public form are the line before the PEM block."""
 
 RecordKind = Literal["verified", "accepted", "rollback", "wal", "image", "copy", "configuration"]
 """What a record is about. ``accepted`` is shrinkage, ``image`` is drkit's image, and ``copy`` is a copy's index."""
@@ -46,52 +35,16 @@ _OWN_FORMATS = {"wal": formats.WAL, "copy": formats.COPY, "configuration": forma
 """The other kinds of record are stored beside recovery points, and have their version."""
 
 
-class _Delegation(NamedTuple):
-    """The public form of a delegated key."""
-
-    issuer: str
-    key: str
-    kinds: str
-    certificate: str
-
-
 class Signer:
-    """A private key.
+    """A private key. ``public`` is the key as signed documents name it."""
 
-    Args:
-        delegation: the public form of a delegated key. Empty for a main key.
-
-    Attributes:
-        public: the key as signed documents name it.
-        issuer: the public key that verifiers must trust. For a main key, it equals ``public``.
-    """
-
-    def __init__(self, key: Ed25519PrivateKey, delegation: str = "") -> None:
+    def __init__(self, key: Ed25519PrivateKey) -> None:
         self._key = key
-        self.public = delegation or _encode_public_key(key.public_key())
-        self.issuer, _, _ = self.public.partition(" ")
+        self.public = _encode_public_key(key.public_key())
 
     def sign(self, message: bytes) -> str:
         """Return the signature in URL-safe base64, which contains no dots or braces."""
         return base64.urlsafe_b64encode(self._key.sign(message)).decode()
-
-    def delegate(self, kinds: Iterable[str]) -> str:
-        """Return a new private key, in its file format, that can sign only backups of these kinds of source.
-
-        Raises:
-            WrongKey: this key is a delegated one itself.
-        """
-        if self.public != self.issuer:
-            raise WrongKey("cannot delegate: signing_key is a delegated key", "run this where the main signing key is")
-
-        private_key = Ed25519PrivateKey.generate()
-        public_key = _encode_public_key(private_key.public_key())
-
-        kind_list = ",".join(kinds)
-        certificate = self.sign(_certified_text(public_key, kind_list))
-        delegation = _Delegation(issuer=self.public, key=public_key, kinds=kind_list, certificate=certificate)
-
-        return f"{_DELEGATION_HEADER}{' '.join(delegation)}\n{_encode_private_key(private_key)}"
 
 
 @dataclass(frozen=True)
@@ -100,20 +53,16 @@ class Verifier:
 
     keys: frozenset[str]
 
-    def check(self, message: bytes, key: object, signature: object, *, database_kinds: set[str] | None = None) -> None:
+    def check(self, message: bytes, key: object, signature: object) -> None:
         """Verify that ``key`` is trusted and has signed ``message``.
 
         ``key`` and ``signature`` come from untrusted JSON, so they may have any type.
-
-        Args:
-            database_kinds: the kinds for which a delegated key must be certified. None accepts no delegated key,
-                and an empty set accepts any that a trusted key has certified.
 
         Raises:
             WrongKey: the key is not trusted.
             VerificationFailed: the signature is invalid.
         """
-        public_key = self._require_trusted(key, database_kinds)
+        public_key = self._require_trusted(key)
 
         try:
             raw_key = base64.b64decode(public_key.removeprefix(_KEY_PREFIX))
@@ -122,13 +71,7 @@ class Verifier:
         except (InvalidSignature, ValueError) as error:
             raise VerificationFailed("a signature does not match the signed data") from error
 
-    def _require_trusted(self, key: object, database_kinds: set[str] | None) -> str:
-        """Return the public key with which to verify the signature."""
-        delegation = _parse_delegation(key)
-        if delegation is not None:
-            self._require_certified(delegation, database_kinds)
-            return delegation.key
-
+    def _require_trusted(self, key: object) -> str:
         if not isinstance(key, str) or key not in self.keys:
             trusted = ", ".join(sorted(self.keys)) or "none"
             raise WrongKey(
@@ -137,31 +80,6 @@ class Verifier:
             )
 
         return key
-
-    def _require_certified(self, delegation: _Delegation, database_kinds: set[str] | None) -> None:
-        self.check(_certified_text(delegation.key, delegation.kinds), delegation.issuer, delegation.certificate)
-
-        certified_kinds = set(delegation.kinds.split(","))
-        if database_kinds is None or not database_kinds <= certified_kinds:
-            raise WrongKey(
-                f"signed with {delegation.key}, which may sign backups of databases only",
-                "give other jobs the main signing key; if none of your jobs signed this, the key was stolen",
-            )
-
-
-def _parse_delegation(key: object) -> _Delegation | None:
-    if not isinstance(key, str) or not key.isascii():
-        return None
-
-    parts = key.split(" ")
-    if len(parts) != len(_Delegation._fields):
-        return None
-
-    return _Delegation(*parts)
-
-
-def _certified_text(key: str, kinds: str) -> bytes:
-    return f"drkit key for databases only: {key} {kinds}".encode()
 
 
 def load_verifier(config: Config) -> Verifier:
@@ -178,7 +96,7 @@ def load_verifier(config: Config) -> Verifier:
     if key_file is not None and public_key_path(key_file).exists():
         keys |= _read_public_keys(public_key_path(key_file))
     elif signer := existing_signer(config):
-        keys.add(signer.issuer)
+        keys.add(signer.public)
 
     return Verifier(frozenset(keys))
 
@@ -249,20 +167,12 @@ def _load_signer(config: Config) -> Signer:
     if not isinstance(key, Ed25519PrivateKey):
         raise ConfigurationError("signing_key: wrong key type; expected Ed25519 in PEM form")
 
-    first_line, _, _ = text.partition("\n")
-    header = first_line.strip()
-    if header.startswith(_DELEGATION_HEADER):
-        return Signer(key, delegation=header.removeprefix(_DELEGATION_HEADER))
-
     return Signer(key)
 
 
 def generate_signing_key() -> str:
     """Return a new private key as unencrypted PKCS #8 in PEM form."""
-    return _encode_private_key(Ed25519PrivateKey.generate())
-
-
-def _encode_private_key(key: Ed25519PrivateKey) -> str:
+    key = Ed25519PrivateKey.generate()
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return pem.decode()
 
@@ -305,15 +215,11 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
 
     Raises:
         VerificationFailed: the comment is malformed, is of another kind or has a bad signature.
-        WrongKey: the signing key is not trusted, or is a delegated one and the record is not about WAL.
+        WrongKey: the signing key is not trusted.
         NewerFormat: a later drkit has written the record.
     """
     marker, body, envelope, signature = _unpack_record(comment)
-
-    if kind == "wal":
-        verifier.check(body, envelope.key, signature, database_kinds=set())  # every delegated key may sign WAL
-    else:
-        verifier.check(body, envelope.key, signature)
+    verifier.check(body, envelope.key, signature)
 
     if marker != f"drkit1-{kind}" or envelope.kind != kind:
         raise VerificationFailed(f"the signed record is not of the kind {kind}")

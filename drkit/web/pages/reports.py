@@ -1,4 +1,4 @@
-"""The pages that a command can also write with ``--html``: the overview, the audit and the runbooks.
+"""The pages that show the report of a command: the overview, the audit and the runbooks.
 
 The web console sends these requests to its *worker*, the process that has the keys and runs ``answer``.
 """

@@ -26,7 +26,7 @@ def main(settings: dict[str, Any]) -> None:
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, lambda *_: os._exit(0))
 
-    listener = _listen(settings["web"])
+    listener = _listen(settings["port"])
     if settings.get("has_own_container"):
         select.select([listener], [], [])  # returns when the first connection arrives
 
@@ -43,18 +43,11 @@ def main(settings: dict[str, Any]) -> None:
     server.serve()
 
 
-def _listen(web: dict[str, Any]) -> socket.socket:
-    proxy = web.get("proxy") or {}
-    address = proxy.get("listen") or "127.0.0.1"
-    port = web["port"]
-
-    is_ipv6 = ":" in address
-    family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
-
+def _listen(port: int) -> socket.socket:
     try:
-        return socket.create_server((address, port), family=family, dualstack_ipv6=is_ipv6)
+        return socket.create_server(("127.0.0.1", port))
     except OSError as error:
-        _print(f"cannot listen on {address} port {port}: {os.strerror(error.errno or 0)}")
+        _print(f"cannot listen on 127.0.0.1 port {port}: {os.strerror(error.errno or 0)}")
         sys.exit(CANNOT_LISTEN)
 
 

@@ -37,7 +37,6 @@ _DEFAULT_HTTP_PORT = "80"
 def create_app(settings: ServerSettings) -> flask.Flask:
     """Return the application. The login is checked before routing, so no route can be without it."""
     directory = ConsoleDirectory(settings.directory)
-    proxy = settings.web.proxy
     app = flask.Flask(__name__, static_folder=None)
     sessions = login.Sessions(directory, settings.started)
     mailbox = Mailbox(directory)
@@ -46,25 +45,13 @@ def create_app(settings: ServerSettings) -> flask.Flask:
     def admit() -> Response | None:
         """Return None to let the request reach its route, or else the response that takes its place."""
         request = flask.request
-        origin = login.expected_origin(
-            peer=request.remote_addr or "",
-            host=request.headers.get("Host", ""),
-            proxy=proxy,
-        )
+        origin = login.expected_origin(peer=request.remote_addr or "", host=request.headers.get("Host", ""))
         if origin is None or not login.is_same_origin(request.method, dict(request.headers), origin):
             return _refuse(HTTPStatus.FORBIDDEN, "This address or origin is not allowed.")
 
-        # Only a connection from the configured proxy has this origin. That proxy logs users in, and names them in a
-        # header. Any other browser is on a loopback address, and needs the link that `drkit web` prints.
-        if proxy and origin == proxy.url:
-            user_name = request.headers.get(proxy.header, "").strip()
-            is_logged_in = bool(user_name)
-        elif request.path == "/login" and request.method == "GET":
+        if request.path == "/login" and request.method == "GET":
             return _log_in(sessions)
-        else:
-            is_logged_in = _has_session(sessions)
-
-        if not is_logged_in:
+        if not _has_session(sessions):
             return _refuse(HTTPStatus.UNAUTHORIZED, f"You are not logged in. {_LOGIN_HINT}")
 
         flask.g.view = PageView(mailbox, settings.cluster, zone=request.cookies.get("drkit-zone", ""))

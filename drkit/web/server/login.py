@@ -1,4 +1,4 @@
-"""Who may use the console: a browser that has opened a login link, or a user whom a trusted proxy names.
+"""Who may use the console: a browser that has opened a login link.
 
 A link has a random token. ``drkit web`` creates an empty file in ``answers/tokens/``, whose name is the token's hash
 and whose modification time is when it was issued.
@@ -15,12 +15,11 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from drkit.common import state
-from drkit.config.web_section import WebProxyConfig
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 
 LINK_SECONDS = 900.0
@@ -69,32 +68,24 @@ class Sessions:
         return expires is not None and expires > time.time()
 
 
-def expected_origin(peer: str, host: str, proxy: WebProxyConfig | None) -> str | None:
+def expected_origin(peer: str, host: str) -> str | None:
     """Return the console's origin for a request, or None if its address or its Host header is not allowed.
 
-    A request must come from the proxy with the proxy's host, or from a loopback address with a loopback host. Any other
-    host could be one that an attacker's site has pointed at the loopback address (DNS rebinding). A loopback host may
-    have any port, because a tunnel may use another one.
+    A request must come from a loopback address, with a loopback host. Any other host could be one that an attacker's
+    site has pointed at the loopback address (DNS rebinding). The host may have any port, because a tunnel may use
+    another one.
 
     Args:
         peer: the IP address that the connection comes from.
         host: the Host header, such as ``localhost:8470``.
     """
-    if proxy and host == urlsplit(proxy.url).netloc and is_from_proxy(peer, proxy):
-        return proxy.url
-
     with suppress(ValueError):
         # urlsplit would take anything before an "@" for a user name.
         is_loopback_host = urlsplit(f"//{host}").hostname in _LOOPBACK_NAMES and "@" not in host
-        if is_loopback_host and _parse_peer(peer).is_loopback:
+        if is_loopback_host and ip_address(peer).is_loopback:
             return f"http://{host}"
 
     return None
-
-
-def is_from_proxy(peer: str, proxy: WebProxyConfig) -> bool:
-    """Return whether a connection comes from one of the proxy's addresses."""
-    return any(_parse_peer(peer) in network for network in proxy.addresses)
 
 
 def is_same_origin(method: str, headers: Mapping[str, str], origin: str) -> bool:
@@ -107,15 +98,6 @@ def is_same_origin(method: str, headers: Mapping[str, str], origin: str) -> bool
         return method in {"GET", "HEAD"}
 
     return sent_origin == origin
-
-
-def _parse_peer(peer: str) -> IPv4Address | IPv6Address:
-    address = ip_address(peer)
-
-    # A socket that accepts both versions reports an IPv4 peer as ::ffff:127.0.0.1.
-    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
-        return address.ipv4_mapped
-    return address
 
 
 def _token_directory(directory: ConsoleDirectory) -> Path:

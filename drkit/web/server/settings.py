@@ -8,7 +8,9 @@ from pathlib import Path
 from pydantic import Field
 
 from drkit.common.values import Value
-from drkit.config.web_section import WebConfig
+
+DEFAULT_PORT = 8470
+"""The Helm chart uses it too."""
 
 
 class ServerSettings(Value):
@@ -17,7 +19,8 @@ class ServerSettings(Value):
     cluster: str
     directory: Path
     """The ``ConsoleDirectory`` that it shares with the worker."""
-    web: WebConfig = WebConfig()
+    port: int = DEFAULT_PORT
+    """The port on the loopback address; 0 for any free one."""
     has_own_container: bool = False
     """Whether it runs in a container of the Helm chart that has no keys."""
     started: float = Field(default_factory=time.time)

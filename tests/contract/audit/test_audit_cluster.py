@@ -111,8 +111,7 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
     )
     monkeypatch.setenv("DRKIT_TEST_PASSPHRASE", "of the test")
 
-    page = tmp_path / "audit.html"
-    arguments = ["audit", "--json", "--config", str(config), "--html", str(page)]
+    arguments = ["audit", "--json", "--config", str(config)]
     result = CliRunner().invoke(app, arguments)
 
     assert result.exit_code == 23, result.output
@@ -122,12 +121,9 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
     # A missing repository counts as empty. Rules about server files and the provider remain unchecked.
     assert "image-only-in-cluster" not in {rule["id"] for rule in document["unchecked"]}
     assert {"etcd-near-quota", "no-firewall"} <= {rule["id"] for rule in document["unchecked"]}
-    assert page.read_text().startswith("<!DOCTYPE html>")
 
     assert CliRunner().invoke(app, [*arguments, "--fail-on", "never"]).exit_code == 0
     text = CliRunner().invoke(app, ["audit", "--config", str(config)])
     assert "high availability level 1 of 4" in text.stdout
 
     assert CliRunner().invoke(app, ["audit", "--config", str(config), "--fail-on", "full-moon"]).exit_code == 2
-    unwritable_args = ["audit", "--config", str(config), "--html", str(tmp_path / "no" / "page.html")]
-    assert CliRunner().invoke(app, unwritable_args).exit_code == 2

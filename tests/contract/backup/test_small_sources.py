@@ -164,7 +164,7 @@ def test_large_source_that_stalls_releases_the_vault(vaults: Vaults, borg_vault:
     assert [entry.error for entry in outcome.descriptor.sources] == ["no progress for 1 s", ""]
 
 
-def test_namespace_with_too_many_sources_loses_only_its_own(vaults: Vaults) -> None:
+def test_flood_of_sources_costs_no_others(vaults: Vaults) -> None:
     names = [f"volumes/flood/{os.urandom(100).hex()}" for _ in range(1000)]
     back_up(vaults, [Source(name, ("cluster",)) for name in (*names, "volumes/shop/data")])
     (point,) = vaults.points().points
@@ -172,13 +172,13 @@ def test_namespace_with_too_many_sources_loses_only_its_own(vaults: Vaults) -> N
     assert "volumes/shop/data" in {entry.name for entry in point.complete_sources}
 
 
-def test_sources_that_fill_the_descriptor_together_lose_only_their_own(
+def test_largest_source_is_given_up_if_all_together_fill_the_descriptor(
     vaults: Vaults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drkit.vault.points.descriptor.MAX_DESCRIPTOR_BYTES", 100_000)
-    flood = [ScriptedSource(f"volumes/flood/{number}", lambda _: "x" * 25_000) for number in range(3)]
-    point = back_up(vaults, [*flood, ScriptedSource("volumes/shop/data", lambda _: "x" * 40_000)])
-    assert [entry.name for entry in point.sources if not entry.ok] == ["volumes/flood/0"]
+    small = [ScriptedSource(f"volumes/shop/{number}", lambda _: "x" * 25_000) for number in range(3)]
+    point = back_up(vaults, [*small, ScriptedSource("volumes/shop/large", lambda _: "x" * 40_000)])
+    assert [entry.name for entry in point.sources if not entry.ok] == ["volumes/shop/large"]
 
 
 def test_closing_does_not_wait_for_a_silent_prefetched_source(vaults: Vaults) -> None:

@@ -11,7 +11,7 @@ import pytest
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.config import secrets
-from drkit.config.in_pod import KEYS_DIRECTORY, SETUP_KEY
+from drkit.config.in_pod import COMPONENTS_WITH_WRITE_TOKENS, KEYS_DIRECTORY, SETUP_KEY
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
@@ -27,22 +27,6 @@ from drkit.vault.site import open_site
 from tests.support.builders import NOON
 from tests.support.chart import COMPONENTS, EVERY_OPTION, HOST_KEY, REQUIRED, Installation, as_component, render, vault
 
-_BOX = ("storage_box.token",)
-_PRUNING = ("prune_key",)
-_READERS = ("cluster.", "notify.", "drills.", "targets.", *_BOX)
-UNUSED = {
-    "service": (),
-    "check": (),
-    "backup-databases": _READERS,
-    "backup-cluster": ("notify.", "drills.", "targets.", *_BOX),
-    "copy": _READERS,
-    "verify": _READERS,
-    "verify-deep": _READERS,
-    "prune": (*_READERS, "signing_key"),
-    **dict.fromkeys(("drills", "drills-away", "rehearsal", "uninstall"), ("notify.", *_BOX)),
-}
-"""Parts of the names of the settings that a pod's commands never read. It needs the keys of all others."""
-
 
 @pytest.fixture
 def installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installation:
@@ -54,38 +38,37 @@ def load_as(component: str, file: Path) -> Config:
         return load_config(file)
 
 
-def read_keys(config: Config, unused: tuple[str, ...] = ()) -> dict[str, str]:
+def read_keys(config: Config) -> dict[str, str]:
     """Return the content of each secret and key file, by its setting."""
     return {
         reference.name: secrets.fetch(value if isinstance(value, Secret) else Secret(file=value), reference.name)
         for reference in find_secret_references(config)
-        if not any(part in reference.name for part in unused)
         for value in [reference.value]
     }
 
 
 def test_each_pod_has_the_keys_and_the_job_of_the_users_configuration(installation: Installation) -> None:
-    groups = installation.collect()
+    entries = installation.collect()
     original = installation.config
     own_keys = read_keys(original)
     own_keys["dns.0.token"] = own_keys["dns.0.read_token"]
     for component in COMPONENTS:
-        config = load_as(component, installation.mount(component, groups))
+        config = load_as(component, installation.mount(component, entries))
         assert config.is_in_pod
         assert signing.load_verifier(config).keys == {installation.signer.public}
-        keys = read_keys(config, UNUSED[component])
+        keys = read_keys(config)
         assert all(HOST_KEY in keys.pop(name) for name in list(keys) if name.endswith("known_hosts")), component
-        changed = {name for name, content in keys.items() if content != own_keys[name]}
-        assert changed == ({"signing_key"} if component == "backup-databases" else set()), component
-        assert any(name.endswith(_PRUNING) for name in keys) is (component in {"prune", "check"})
+        assert keys.items() <= own_keys.items(), component
+        assert {"signing_key", "vaults.cluster.ssh.prune_key"} <= keys.keys()
+        assert ("drills.token" in keys) is (component in COMPONENTS_WITH_WRITE_TOKENS)
 
         def describe_job(settings: Config, name: str = component) -> list[Any]:
             return [job for job in configured_jobs(settings, Path()) if job.name.replace("/", "-") == name]
 
         assert describe_job(config) == describe_job(original)
-        assert config.retention.items() <= original.retention.items()
-        assert (config.all_patches, config.notify.events) == (original.all_patches, ["failure"])
-        assert (config.metrics.push, config.metrics.textfile) == (original.metrics.push, None)
+        assert config.retention == original.retention
+        assert config.all_patches == original.all_patches
+        assert config.metrics.textfile is None
         assert config.staging != original.staging
 
 
@@ -97,20 +80,6 @@ def test_pods_do_not_harden_again_after_a_revert(installation: Installation) -> 
     config = load_as("service", installation.mount("service", installation.collect()))
     assert config.failover is None
     assert list(config.all_patches) == config.patches
-
-
-def test_database_backup_has_exactly_the_vaults_of_its_sources(installation: Installation) -> None:
-    groups = installation.collect()
-    databases, cluster = (
-        load_as(name, installation.mount(name, groups)) for name in ("backup-databases", "backup-cluster")
-    )
-    assert databases.vaults.keys() == {"databases", "offsite", "wal"}
-    assert (databases.volumes, databases.command_sources, databases.cluster.servers) == ([], [], [])
-    assert cluster.vaults.keys() == installation.config.vaults.keys()
-    assert (cluster.volumes, cluster.command_sources) == (
-        installation.config.volumes,
-        installation.config.command_sources,
-    )
 
 
 def test_pods_reach_the_nodes_at_their_internal_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,14 +127,12 @@ def test_unreadable_setup_names_the_remedy(machine: Installation) -> None:
     assert "helm upgrade" in caught.value.hint
 
 
-def test_next_passphrase_and_recovery_record_go_only_where_their_keys_are(machine: Installation) -> None:
+def test_pods_get_the_next_passphrase_of_a_rotation(machine: Installation) -> None:
     (machine.directory / "cluster.passphrase.next").write_text("the next one")
-    groups = machine.collect()
+    entries = machine.collect()
 
-    passphrase = load_as("verify", machine.mount("verify", groups)).vaults["cluster"].passphrase
+    passphrase = load_as("verify", machine.mount("verify", entries)).vaults["cluster"].passphrase
     assert secrets.fetch_beside(passphrase, secrets.NEXT_SUFFIX) == "the next one"
-    for secret, group in (("the next one", "cluster"), (require_record(machine.file).seed, "signing")):
-        assert [name for name, entries in groups.items() if secret in str(entries)] == [group]
 
 
 def test_no_secret_is_collected_without_a_recovery_key(machine: Installation) -> None:

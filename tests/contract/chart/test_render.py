@@ -39,15 +39,14 @@ from tests.support.kube.kubeconfigs import kubeconfig
 from tools import chart
 
 HELMS = pytest.mark.parametrize("version", [HELM_VERSION, pytest.param(HELM_3, marks=pytest.mark.slow)])
-_JOBS = ("copies", "copy_wal", "prune", "verify", "verify_deep", "harden", "reap", "check", "notify", "drills")
+_JOBS = ("copies", "prune", "verify", "verify_deep", "harden", "reap", "drills")
 _SECTIONS = ("copies", "databases", "volumes", "patches", "failover", "health", "targets")
 VARIANTS: dict[str, Values] = {
     "defaults": REQUIRED,
     "every option": EVERY_OPTION,
     "rehearsals": {**REQUIRED, "rehearsal": {"budget": 2}},
     "declined rehearsals": {**REQUIRED, "rehearsal": {"budget": 0}},
-    "short forms": {**REQUIRED, "schedule": {job: f"{minute} 1 * * *" for minute, job in enumerate(_JOBS)}},
-    "long forms": {**REQUIRED, "schedule": {job: {"cron": "7 1 * * *", "limit": 60} for job in _JOBS}},
+    "other times": {**REQUIRED, "schedule": {job: f"{minute} 1 * * *" for minute, job in enumerate(_JOBS)}},
     "nulls": {
         **REQUIRED,
         **dict.fromkeys(_SECTIONS),
@@ -56,7 +55,7 @@ VARIANTS: dict[str, Values] = {
         "schedule": dict.fromkeys((*_JOBS, "rehearsal")),
         "rehearsal": {"budget": None},
         "drills": {"watchdog": None},
-        "metrics": {"push": None},
+        "metrics": {"textfile": None},
         "kubernetes": {"namespace": "drkit", "storage_class": None},
     },
 }
@@ -154,7 +153,6 @@ def test_settings_reach_the_objects() -> None:
         assert variables.items() >= {"DRKIT_COMPONENT": component, **settings["env"]}.items()
         assert pod["spec"]["imagePullSecrets"] == [{"name": "registry"}]
         assert {"name": "tmp", "emptyDir": {"sizeLimit": "50Gi"}} in pod["spec"]["volumes"]
-        assert all(name.startswith("keys-") for name in release.secrets(component))
 
     assert render(REQUIRED).pods["service"]["spec"]["containers"][0]["imagePullPolicy"] == "Never"
 
@@ -168,9 +166,6 @@ def test_verification_downloads_only_if_allowed_and_shares_no_program(is_allowed
     variables = {variable["name"]: variable["value"] for variable in container["env"]}
     assert variables[CONSENT_VARIABLE] == str(int(is_allowed))
     assert variables[DIRECTORY_VARIABLE].startswith("/tmp/")
-
-    _dns, others = release.of_kind("NetworkPolicy")["verify-deep"]["spec"]["egress"]
-    assert ({"port": 443} in others["ports"]) is is_allowed
 
 
 def test_changed_values_replace_the_deployments_pod() -> None:
@@ -210,8 +205,8 @@ def test_installation_requires_the_secret_that_records_a_recovery_key(tmp_path: 
         api.resources.append(SECRETS)
         api.add(NAMESPACES, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}})
         arguments = ("template", "--dry-run=server", "-n=drkit", f"--kubeconfig={kubeconfig(tmp_path, api.url)}")
-        assert "Secret drkit/drkit-signing records no recovery key" in run_helm(*arguments, values=REQUIRED).stderr
-        metadata = {"name": "drkit-signing", "namespace": "drkit"}
+        assert "Secret drkit/drkit-keys records no recovery key" in run_helm(*arguments, values=REQUIRED).stderr
+        metadata = {"name": "drkit-keys", "namespace": "drkit"}
         api.add(
             SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {RECOVERY_RECORD_KEY: "e30="}}
         )

@@ -16,30 +16,28 @@ from drkit import __version__
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.restorable import RESTORE_RECORD
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
-from drkit.config.in_pod import DATABASES_SIGNING_KEY, KEYS_DIRECTORY, SETUP_KEY
-from drkit.config.loader import ABSENT, load_config, update_config
+from drkit.config.in_pod import KEYS_DIRECTORY, SETUP_KEY
+from drkit.config.loader import ABSENT, update_config
 from drkit.service.in_cluster import cronjob_pod
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.setup.chart import values
 from drkit.setup.chart.node_image import describe_archive
-from drkit.setup.chart.secrets import GROUPS, update_secrets
-from drkit.vault.points import signing
+from drkit.setup.chart.secrets import KEYS_SECRET, WRITE_TOKENS_SECRET, update_secrets
 from tests.support.chart import PODS, SECRETS, Installation
-from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, resource
+from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi
 from tests.support.schedule.scheduler_harness import RecordingLog
 
 
-def stored_keys(api: MemoryApi, group: str) -> dict[str, bytes]:
-    (secret,) = (obj for obj in api.objects[SECRETS.path] if obj["metadata"]["name"] == f"drkit-{group}")
+def stored_keys(api: MemoryApi) -> dict[str, bytes]:
+    (secret,) = (obj for obj in api.objects[SECRETS.path] if obj["metadata"]["name"] == KEYS_SECRET)
     return {key: base64.b64decode(content) for key, content in secret["data"].items()}
 
 
 def test_secrets_are_created_once_and_the_pod_restarts_only_for_a_change(machine: Installation, api: MemoryApi) -> None:
     assert update_secrets(machine.file)
-    assert [obj["metadata"]["name"] for obj in api.objects[SECRETS.path]] == [f"drkit-{group}" for group in GROUPS]
+    assert [obj["metadata"]["name"] for obj in api.objects[SECRETS.path]] == [WRITE_TOKENS_SECRET, KEYS_SECRET]
     (namespace,) = api.objects[NAMESPACES.path]
     assert namespace["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
-    delegated = stored_keys(api, "databases")[DATABASES_SIGNING_KEY]
     api.add(PODS, {"metadata": {"name": "drkit-1", "namespace": "drkit"}})
     assert not update_secrets(machine.file)
     assert api.objects[PODS.path]
@@ -47,18 +45,9 @@ def test_secrets_are_created_once_and_the_pod_restarts_only_for_a_change(machine
     update_config(machine.file, {("vaults", "cluster", "ssh", "prune_key"): ABSENT})
     (machine.directory / "cluster.passphrase").write_text("rotated")
     assert update_secrets(machine.file)
-    assert stored_keys(api, "prune").keys() == {"vaults.databases.ssh.prune_key"}
-    assert stored_keys(api, "cluster")["vaults.cluster.passphrase"] == b"rotated\n"
-    assert stored_keys(api, "databases")[DATABASES_SIGNING_KEY] == delegated
+    assert "vaults.cluster.ssh.prune_key" not in stored_keys(api)
+    assert stored_keys(api)["vaults.cluster.passphrase"] == b"rotated\n"
     assert not api.objects[PODS.path]
-
-
-def test_new_signing_key_issues_a_new_delegated_key(machine: Installation, api: MemoryApi) -> None:
-    update_secrets(machine.file)
-    (machine.directory / "signing.key").unlink()
-    signer = signing.load_or_create_signer(machine.config, may_create=True)
-    update_secrets(machine.file)
-    assert stored_keys(api, "databases")[DATABASES_SIGNING_KEY].startswith(f"Delegation: {signer.public} ".encode())
 
 
 def test_unreadable_key_changes_no_secret(machine: Installation, api: MemoryApi) -> None:
@@ -77,7 +66,7 @@ def test_pod_of_a_restored_cluster_waits_for_the_adoption(
     setup = machine.directory / KEYS_DIRECTORY / SETUP_KEY
     log = RecordingLog()
     setup.parent.mkdir()
-    setup.write_bytes(machine.collect()["setup"][SETUP_KEY])
+    setup.write_bytes(machine.collect()[KEYS_SECRET][SETUP_KEY])
     cronjob_pod.wait_for_adoption(machine.file, log)
     assert not log.lines
 
@@ -89,7 +78,7 @@ def test_pod_of_a_restored_cluster_waits_for_the_adoption(
     update_secrets(machine.file)
     api.requests.clear()
     api.fail("configmaps", status=status, times=4 if status else 0)  # the check of the identity meets it first
-    api.on_request = lambda _: None if len(api.requests) < 8 else _mount(setup, stored_keys(api, "setup"))
+    api.on_request = lambda _: None if len(api.requests) < 8 else _mount(setup, stored_keys(api))
     cronjob_pod.wait_for_adoption(machine.file, log)
     assert len(api.requests) == 8
     messages = [message for _, message, _ in log.lines]
@@ -109,30 +98,6 @@ def test_release_is_not_guessed_among_several(api: MemoryApi) -> None:
     api.add(DEPLOYMENTS, {"metadata": {"name": "drkit", "namespace": "attacker"}})
     with pytest.raises(PreflightFailed, match="attacker, drkit"):
         ChartRelease.find(client)
-
-
-def test_namespaces_and_ports_that_helm_cannot_see_are_added(machine: Installation, api: MemoryApi) -> None:
-    clusters = resource("clusters", "Cluster", "postgresql.cnpg.io")
-    api.resources.append(clusters)
-    api.add(clusters, {"metadata": {"name": "db", "namespace": "found"}})
-
-    urls = {
-        "ping": "https://ping.example:8443/a",
-        "bot": "tgram://1:token/2",
-        "a": "host=a,b port=6432,",
-        "b": "host=b",
-    }
-    for name, url in urls.items():
-        (machine.directory / f"{name}.url").write_text(url)
-    databases = [{"cnpg": "named/db"}, *({"name": name, "dsn": {"file": f"{name}.url"}} for name in "ab")]
-    update_config(machine.file, {("databases",): databases, ("notify", "urls"): [{"file": "bot.url"}]})
-
-    assert list(values.add_chart_settings(machine.file)) == ["the pods may read the databases in found, named"]
-    assert list(values.add_chart_settings(machine.file)) == []
-
-    settings = load_config(machine.file).kubernetes
-    assert settings
-    assert (settings.database_namespaces, settings.ports) == (["found", "named"], [5432, 6432, 8443])
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Backup and prune CronJobs over many nights, each pod with its own keys."""
+"""Backup and prune CronJobs over many nights, with the keys that their pods mount."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ class Pods:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **overrides: Any) -> None:
         installation = Installation(directory, monkeypatch, {**REQUIRED, **overrides})
-        groups = installation.collect()
+        secrets = installation.collect()
         self.configs: dict[str, Config] = {}
         for job in (CLUSTER, DATABASES, PRUNE):
             with as_component(job):
-                self.configs[job] = load_config(installation.mount(job, groups))
+                self.configs[job] = load_config(installation.mount(job, secrets))
         self.clock = ManualClock(START_TIME)
         self._box = {name: MemoryVault(name) for name in installation.config.vaults}
 

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -91,17 +92,45 @@ def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSit
     assert "its repository was deleted" in warning
 
 
-def signal_the_agent(site: VolumeSite, number: signal.Signals) -> None:
+def find_agents(site: VolumeSite) -> list[int]:
+    pids = []
     for link in Path("/proc").glob("[0-9]*/cwd"):
         with suppress(OSError):
             if link.readlink() == site.root and b"memfd_create" in link.with_name("cmdline").read_bytes():
-                os.kill(int(link.parent.name), number)
+                pids.append(int(link.parent.name))
+
+    return pids
+
+
+def signal_the_agent(site: VolumeSite, number: signal.Signals) -> None:
+    for pid in find_agents(site):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def priority_of(pid: int) -> tuple[int, str]:
+    """Return the niceness of a process, and its priority for the disk."""
+    return os.getpriority(os.PRIO_PROCESS, pid), subprocess.check_output(["ionice", "-p", str(pid)], text=True).strip()
+
+
+def test_agent_has_a_low_priority(relayed: VolumeSite, proxy: CuttingProxy) -> None:
+    """The class "idle" would be lower still, but a busy disk can keep it waiting for ever."""
+    fill(relayed.root, 1, MB)
+    priorities: list[tuple[int, str]] = []
+    proxy.on_limit = lambda: priorities.extend(map(priority_of, find_agents(relayed)))
+
+    proxy.cut_after(MB // 2)
+    relayed.back_up()
+
+    ((niceness, disk_priority),) = priorities
+    assert niceness >= 10
+    assert disk_priority == "best-effort: prio 7"
 
 
 def test_backup_and_restore_continue_after_a_cut(relayed: VolumeSite, proxy: CuttingProxy) -> None:
     fill(relayed.root, 1, 100 * MB)
     before = contents(relayed.root)
-    proxy.on_limit = lambda: signal_the_agent(relayed, signal.SIGTERM)  # as in an eviction
+    proxy.on_limit = lambda: signal_the_agent(relayed, signal.SIGTERM)
     proxy.cut_after(50 * MB)
     assert relayed.back_up().added < 50 * MB
     assert proxy.forwarded < 110 * MB

@@ -20,7 +20,6 @@ import pytest
 from drkit.sources.volumes.agent import sqlite_files, sqlite_wal
 from drkit.sources.volumes.agent.scan import Listing, Walk, open_regular
 from drkit.sources.volumes.agent.sqlite_copy import LiveDatabase, NoCopy
-from drkit.sources.volumes.job import _READ_CAPABILITIES
 from tests.support.busy_applications import writing
 from tests.support.volume_site import VolumeSite, contents, settle, volume_site
 
@@ -184,13 +183,12 @@ def test_only_new_files_of_whole_pages_are_opened(tmp_path: Path, monkeypatch: p
 # The backup
 
 
-def confine_like_a_job(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give the agent a read-only mount, and only the capabilities of its Job."""
-    capabilities = ",".join(f"+{name.lower()}" for name in _READ_CAPABILITIES)
+def mount_read_only(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the agent a read-only mount, which shows that it writes nothing beside a database."""
     script = 'mount --bind -o ro "$0" "$0" && exec "$@"'
-    prefix = ["unshare", "-m", "sh", "-c", script, str(site.root), "setpriv", "--bounding-set", f"-all,{capabilities}"]
+    prefix = ["unshare", "-m", "sh", "-c", script, str(site.root)]
     attach = site.node.attach
-    monkeypatch.setattr(site.node, "attach", lambda argv: attach([*prefix, "--no-new-privs", *argv]))
+    monkeypatch.setattr(site.node, "attach", lambda argv: attach([*prefix, *argv]))
 
 
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])
@@ -203,7 +201,7 @@ def test_every_backup_of_a_busy_database_is_sound(
 ) -> None:
     rows = 1000 * megabytes
     with volume_site(on_disk) as site, bank(site.root, f"PRAGMA journal_mode = {mode};", rows=rows) as application:
-        confine_like_a_job(site, monkeypatch)
+        mount_read_only(site, monkeypatch)
         for file in site.root.iterdir():
             if file.name != "db-journal":
                 os.chown(file, 1234, 5678)

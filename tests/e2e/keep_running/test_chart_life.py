@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from urllib.parse import urljoin, urlsplit
+from urllib.parse import urljoin
 
 import pytest
 import yaml
@@ -57,6 +57,7 @@ _SLOTS = "select count(*) from pg_replication_slots where slot_name like 'drkit%
 _JOB_SECONDS = 900
 _RECOVERY_SECONDS = 300
 _DATABASES_JOB = "backup-databases"
+_WORKERS = ("agent-1", "agent-2")
 _PRIMARY = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--")
 _FILL = """
 drop table if exists bulky;
@@ -104,7 +105,7 @@ def test_failing_pods_drills_patches_the_console_and_a_large_volume(world: World
     back_up_with_an_interruption(world, machine)
     verify_from_the_console(world, machine)
     assert restore_with_borg_alone(machine) == files
-    restore_a_photo_in_a_job(album, machine)
+    restore_a_photo(album, machine)
 
     uninstall(world, machine)
 
@@ -126,9 +127,8 @@ def install_from_the_readme(world: World) -> AdminMachine:
     machine.type(before, world.init_answers(for_chart=True))
     assert "helm install" in machine.type("drkit status", expect=NOT_SAFE)
 
-    ports = [*read_config(machine)["kubernetes"]["ports"], urlsplit(world.api.endpoint).port]
     endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), world.api.endpoint)
-    edit(machine, {("kubernetes", "env"): endpoints, ("kubernetes", "ports"): ports})  # for Hetzner's stand-in
+    edit(machine, {("kubernetes", "env"): endpoints})  # for Hetzner's stand-in
     world.move_to_a_quiet_hour(machine)
     machine.make_with_docker("push-image")
     world.inbox.sent.clear()
@@ -347,20 +347,28 @@ jar.save()
 
 
 def back_up_with_an_interruption(world: World, machine: AdminMachine) -> None:
-    """Evict the volume's Job when two thirds of the photos have arrived. drkit starts another for the rest."""
+    """Stop the agent when two thirds of the photos have arrived. drkit starts another for the rest."""
     link = StorageBoxLink(world)
     start = link.received_bytes()
     with ThreadPoolExecutor() as pool:
         backup = pool.submit(machine.type, "drkit schedule once backup/cluster")
         with link.frozen_at(start + PHOTOS_BYTES * 2 // 3):
             assert link.received_bytes() - start < PHOTOS_BYTES
-            world.kubectl("-n", "drkit-volumes", "delete", "pods", "--all", "--wait=false")
+            stop_volume_agents(world)
         (point_id,) = re.findall(r"recovery point ([\w-]+)", backup.result())
     assert link.received_bytes() - start < 1.1 * PHOTOS_BYTES
     point = json.loads(machine.type(f"drkit points show {point_id} --json"))
     volumes = [source["details"] for source in point["sources"] if source["kind"] == "volumes"]
     assert sorted(volume["node"] for volume in volumes) == ["agent-1", "agent-2"]
-    assert [volume["warnings"] for volume in volumes] == [[], []]  # SSH in place of a Job has one
+    assert [volume["warnings"] for volume in volumes] == [[], []]
+
+
+def stop_volume_agents(world: World) -> None:
+    """Send SIGTERM to the agents on the workers. Each has its code in a file in memory."""
+    script = "kill $(find /proc/[0-9]*/fd -lname '/memfd:drkit *' 2>/dev/null | cut -d/ -f3)"
+    commands = (["docker", "exec", docker_name(world.lab["name"], node), "sh", "-c", script] for node in _WORKERS)
+    statuses = [subprocess.run(command, check=False, timeout=_RECOVERY_SECONDS).returncode for command in commands]
+    assert 0 in statuses
 
 
 def restore_with_borg_alone(machine: AdminMachine) -> str:
@@ -373,7 +381,7 @@ def restore_with_borg_alone(machine: AdminMachine) -> str:
     return machine.read("~/files").decode()
 
 
-def restore_a_photo_in_a_job(album: PhotoAlbum, machine: AdminMachine) -> None:
+def restore_a_photo(album: PhotoAlbum, machine: AdminMachine) -> None:
     before = album.run("sha256sum photo-aa; rm photo-aa")
     assert "warning" not in machine.type(f"drkit restore --only volumes/{CLAIM} --path photo-aa --to here")
     assert album.run("sha256sum photo-aa") == before

@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 
 
 NIGHTLY = ', schedule: "0 3 * * *"'
-BACKUP_ONLY = "schedule: {notify: null, prune: null, verify: null, verify_deep: null}"
+BACKUP_ONLY = "schedule: {prune: null, verify: null, verify_deep: null}"
 
 
 def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str) -> None:
@@ -84,7 +84,7 @@ def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
 
     with sink() as receiver:
         (site.path / "people").write_text(f"json://{receiver.address}/")
-        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: people}}], events: [failure, recovery]}}"
+        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: people}}]}}"
         site.write(
             {"a": small_database},
             url=borg_server.url("db"),
@@ -97,7 +97,8 @@ def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
         assert [run_once()["last"]["exit_code"] for _ in range(3)] == [10, 10, 10]
         borg_server.restart()
         assert run_once()["last"]["exit_code"] == 0
-        assert [json.loads(request.body)["type"] for request in receiver.sent] == ["failure", "success"]
+        types = [json.loads(request.body)["type"] for request in receiver.sent]
+        assert [kind for kind in types if kind != "warning"] == ["failure", "success"]  # the downtime is a warning
     assert len(site.points()) == 2
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -122,7 +124,9 @@ def test_metrics_endpoint_refreshes_and_stops_on_sigterm(site: Site, small_datab
     site.write({"shop": small_database})
     site.run("backup")
 
-    with site.start("metrics", "--serve", "0", "--every", "1") as served:
+    program = "from drkit.cli import main, status; status._REFRESH_SECONDS = 1; main.main()"
+    argv = [sys.executable, "-c", program, "metrics", "--serve", "0"]
+    with subprocess.Popen(argv, cwd=site.path, env=site.env(), stderr=subprocess.PIPE, text=True) as served:
         assert served.stderr is not None
         port_match = re.search(r"port (\d+)", served.stderr.readline())
         assert port_match is not None

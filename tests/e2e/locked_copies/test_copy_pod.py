@@ -10,13 +10,10 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from drkit.common import state
-from drkit.common.errors import ClusterBusy
 from drkit.config.in_pod import COMPONENT_VARIABLE
 from drkit.recovery.key import record_file, require_record
 from drkit.recovery.publish import Effort, publish
 from drkit.recovery.sealed import unseal
-from drkit.service.schedule.job_records import lock_name
 from drkit.vault.site import open_site
 from tests.support.chart import REQUIRED, Installation
 from tests.support.s3_servers import S3Server, seaweedfs
@@ -26,7 +23,7 @@ __all__ = ["seaweedfs"]
 
 
 @pytest.mark.hours
-def test_the_pod_copies_with_its_own_secrets_and_no_api(
+def test_the_pod_copies_with_its_own_secrets(
     site: Site, small_database: str, seaweedfs: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def with_local_vaults(file: Path) -> str:
@@ -54,10 +51,8 @@ def test_the_pod_copies_with_its_own_secrets_and_no_api(
     for file in filter(Path.is_file, site.path.iterdir()):
         file.unlink()
 
-    monkeypatch.setenv("XDG_STATE_HOME", site.env()["XDG_STATE_HOME"])
     site.environment[COMPONENT_VARIABLE] = "copy"
-    with state.exclusive_lock(lock_name("shop"), "the Deployment", 0, ClusterBusy, lambda _: None):
-        site.run("kubernetes", "job", "copy", with_local_vaults(pod))
+    site.run("copy", with_local_vaults(pod))
     assert bucket.versions("database-shop")
     (item,) = bucket.versions("/recovery/")
     text = bucket.call("get_object", Key=item["Key"])["Body"].read().decode()

@@ -48,7 +48,7 @@ patches:
     template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}
 """
 HARDEN_EVERY_MINUTE = """
-schedule: {harden: "* * * * *", prune: null, verify: null, verify_deep: null, reap: null, check: null}
+schedule: {harden: "* * * * *", prune: null, verify: null, verify_deep: null, reap: null}
 """
 """``reap`` would keep the cluster to itself while it waits for Hetzner's API, which does not run in these tests."""
 EMPTY_PATCH = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}\n"

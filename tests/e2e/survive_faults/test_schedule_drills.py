@@ -27,12 +27,12 @@ pytestmark = pytest.mark.slow
 
 DRILLS = "drills"
 JOBS = """
-schedule: {prune: null, verify: null, verify_deep: null, drills: {cron: 0 4 * * *, suite: own}}
+schedule: {prune: null, verify: null, verify_deep: null, drills: 0 4 * * *}
 drills: {allow: [shop-pod-deleted]}
 """
 SCENARIO = """
 title: The shop's only pod is deleted
-suite: [own]
+suite: [nightly]
 steady: {for: 2s}
 probes: [{kind: http, url: "http://%s/", window: 30s, session: false}]
 faults: [{fault: delete-pod, on: {pod: any, labels: {app: shop}}, duration: 2s, options: {grace: 0}}]
@@ -78,5 +78,5 @@ def test_scheduled_drill_reaches_a_verdict(site: Site, small_database: str) -> N
     verdict = json.loads(file.read_text())
     assert verdict["outcome"] in {PASSED, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"
     assert drill["exit_code"] == verdict["exit_code"]
-    assert f"suite own: {verdict['outcome']}, 1 drills" in drill["summary"]
+    assert f"suite nightly: {verdict['outcome']}," in drill["summary"]
     assert verdict["series"][0]["failed"] >= 3

@@ -1,4 +1,4 @@
-"""A reader of vaults that follows ``docs/design/formats.md``. It refuses delegated keys.
+"""A reader of vaults that follows ``docs/design/formats.md``.
 
 It must import nothing of drkit, so that it fails when the stored format departs from that page.
 """

@@ -33,12 +33,12 @@ _THIN_SCHEDULE = {
 }
 _DEFAULT_SCHEDULE = {
     "vaults.databases.schedule": "0 */6 * * *",
-    **{f"schedule.{job}": getattr(ScheduleConfig(), job).cron for job in ("prune", "verify", "reap")},
+    **{f"schedule.{job}": getattr(ScheduleConfig(), job) for job in ("prune", "verify", "reap")},
 }
 _EDITS: tuple[dict[str, Any], ...] = (
     {"vaults.cluster.keep.daily": 10},
     {"vaults.databases.compression": "zstd,6"},
-    {"schedule.notify": "45 8 * * *"},
+    {"schedule.limit": "11h"},
     {"vaults.cluster.keep.daily": 7},
     {"shrinkage.ignore": ["database/*:public.sessions"]},
 )

@@ -16,17 +16,13 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
-from typer.testing import CliRunner
 
 from drkit.audit import k3s_servers
 from drkit.audit import report as audit_report
 from drkit.audit.availability_level import LEVEL_TITLES, MULTI_SERVER_TITLE, determine_level
-from drkit.audit.rules import RULES
 from drkit.audit.rules.base import RISKS
 from drkit.audit.run import evaluate_snapshot
-from drkit.audit.runbook_pages import list_runbooks
 from drkit.audit.snapshot import BACKUPS
-from drkit.cli.main import app
 from drkit.cluster.views.data import SecretView
 from drkit.cluster.views.network import IngressView
 from drkit.common.values import Ref, to_document
@@ -163,19 +159,6 @@ def test_html_report_is_self_contained_and_escapes_cluster_data() -> None:
     assert not re.search(r"url\((?!#)", html)
 
 
-def test_html_report_embeds_each_linked_runbook_once() -> None:
-    report = evaluate_snapshot(snapshot(), "docfast")
-    html = audit_report.render_html(report)
-    runbooks = {finding.runbook for finding in report.findings}
-    assert runbooks <= {page.path for page in list_runbooks().situations}
-    for path in runbooks:
-        anchor = path.removeprefix("runbooks/").removesuffix(".md").replace("/", "-")
-        assert f'<a href="#{anchor}">{path}</a>' in html
-        assert html.count(f'id="{anchor}"') == 1
-    assert "<code" in html
-    assert "<section" not in audit_report.render_html(evaluate_snapshot(hardened(), "docfast")).partition("</style>")[2]
-
-
 _MEASURE = "return {wide: document.documentElement.scrollWidth - window.innerWidth};"
 
 
@@ -185,17 +168,6 @@ def test_html_report_fits_the_browser_window(tmp_path: Path, width: int) -> None
     html = audit_report.render_html(evaluate_snapshot(snapshot(), "docfast"))
     layout = html_checks.evaluate_in_browser(html, _MEASURE, width, tmp_path)
     assert layout["wide"] <= 0
-
-
-def test_rules_are_listed_without_a_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    result = CliRunner().invoke(app, ["audit", "--rules", "--json"])
-    assert result.exit_code == 0
-    listed = json.loads(result.stdout)["rules"]
-    assert len(listed) == len(RULES) >= 30
-    assert set(listed[0]) == {"id", "risk", "title", "runbook"}
-    assert CliRunner().invoke(app, ["audit", "--rules"]).stdout.splitlines()[0].startswith("RULE")
 
 
 def test_k3s_arguments_are_read_from_files_without_tokens() -> None:

@@ -170,16 +170,14 @@ def test_html_page_is_self_contained_and_keeps_commands_verbatim(page: RunbookPa
 
 
 def test_command_works_without_configuration_or_vault(tmp_path: Path) -> None:
-    sheet = tmp_path / "page.html"
     absent = str(tmp_path / "drkit.yaml")
-    args = ["runbook", "every-node-lost", "--config", absent, "--html", str(sheet)]
+    args = ["runbook", "every-node-lost", "--config", absent]
 
     result = CliRunner().invoke(app, args)
     assert result.exit_code == 0
     assert "> The configuration could not be loaded" in result.stdout
     assert f"drkit restore --config {absent} --to new-cluster\n" in result.stdout
     assert "--recovery-key" in result.stdout
-    self_contained(sheet.read_text(encoding="utf-8"))
 
     Path(absent).write_text(CONFIG, encoding="utf-8")
     document = json.loads(CliRunner().invoke(app, [*args, "--json"]).stdout)

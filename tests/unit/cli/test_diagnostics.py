@@ -76,7 +76,9 @@ def test_bundle_has_the_last_failure_and_no_secret() -> None:
     assert bundle.stat().st_mode & 0o777 == 0o600
 
     Path("drkit.yaml").write_text("vaults: {cluster: {url: one, passphrase: misplaced}}")
-    assert "is not a support bundle" in drkit("support-bundle --output drkit.yaml")
     drkit("support-bundle")
     assert "the keys are command, env, file" in bundle.read_text()
     assert "misplaced" not in bundle.read_text()
+
+    bundle.write_text("the user's notes")
+    assert "is not a support bundle" in drkit("support-bundle")

@@ -120,12 +120,11 @@ def test_help_lists_the_exit_code_of_an_incomplete_result(command: str, code: in
     assert f"{code} {EXIT_CODES[code]}" in " ".join(CliRunner().invoke(app, f"{command} --help").output.split())
 
 
-@pytest.mark.parametrize("command", ["status", "runbook every-node-lost"])
-def test_unwritable_report_is_a_usage_error(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_report_is_a_usage_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PASSPHRASE", "correct horse")
     Path("drkit.yaml").write_text("vaults: {cluster: {url: vault, passphrase: {env: PASSPHRASE}}}")
-    result = CliRunner().invoke(app, f"{command} --html drkit.yaml/report.html")
+    result = CliRunner().invoke(app, "status --html drkit.yaml/report.html")
     assert (result.exit_code, "cannot write drkit.yaml/report.html" in result.stderr) == (2, True)
 
 

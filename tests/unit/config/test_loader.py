@@ -75,14 +75,13 @@ def test_documented_example_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 def test_drill_settings_and_defaults_are_loaded(tmp_path: Path) -> None:
     drills = loader.load_config(_write(tmp_path, MINIMAL)).drills
-    assert (drills.allow, drills.hours, drills.backup_limit, drills.cooldown) == ([], None, None, 60)
+    assert (drills.allow, drills.hours, drills.cooldown) == ([], None, 60)
 
     text = """\
 drills:
   allow: [worker-down]
   watchdog: k3s-w2
   hours: 01:00-05:00 UTC
-  backup_limit: 26h
   cooldown: 2m
   provider: hetzner
   token: {file: hcloud}
@@ -90,7 +89,7 @@ drills:
   database: postgres/main-db
 """
     drills = loader.load_config(_write(tmp_path, MINIMAL + text)).drills
-    assert (drills.hours, drills.backup_limit, drills.cooldown) == (DailyWindow(60, 300), 26 * 3600, 120)
+    assert (drills.hours, drills.cooldown) == (DailyWindow(60, 300), 120)
     assert drills.token is not None
     assert drills.token.file == tmp_path / "hcloud"
 
@@ -140,7 +139,7 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
             "4:3: drills.hours",
             "Europe/Nowhere is not known",
         ),
-        (MINIMAL + "drills:\n  backup_limit: a day\n", "4:3: drills.backup_limit", "26h"),
+        (MINIMAL + "drills:\n  cooldown: a day\n", "4:3: drills.cooldown", "26h"),
         (MINIMAL + "drills:\n  provider: hetzner\n", "3:1: drills", "and its token"),
         (MINIMAL + "drills:\n  token: {env: X}\n", "3:1: drills", "provider: hetzner"),
         (MINIMAL + "drills:\n  database: main-db\n", "4:3: drills.database", "expected"),

@@ -283,12 +283,9 @@ def collect_for_test(
     )
 
 
-def test_backup_age_is_checked_outside_labs_or_with_explicit_limit(api_server: MemoryApi) -> None:
+def test_backup_age_is_checked_outside_labs(api_server: MemoryApi) -> None:
     load_catalog = partial(make_catalog, point(verified="checksums"))
     assert collect_for_test(api_server, DrillsConfig(), forbidden_catalog, disposable=True).backup == BackupAge()
-    assert collect_for_test(
-        api_server, DrillsConfig(backup_limit=60.0), load_catalog, disposable=True
-    ).backup == BackupAge(NOON, limit=60.0)
     assert collect_for_test(api_server, DrillsConfig(), load_catalog, disposable=False).backup == BackupAge(
         NOON, limit=BACKUP_LIMIT
     )

@@ -18,7 +18,7 @@ import drkit
 from drkit.cli.main import app
 from drkit.common.state import write_durably
 from drkit.common.values import to_document
-from drkit.drill import history, scenario_files
+from drkit.drill import history
 from tests.support.drill import example
 
 CUSTOM_SCENARIO = "title: Mine\nprobes: [{kind: http}]\nfaults: [{fault: drain, on: {node: worker}}]\n"
@@ -87,10 +87,6 @@ def test_explicit_configuration_must_exist() -> None:
     assert "no such file" in _run_list("--config", "none.yaml", status=4)
 
 
-def test_schema_is_printed() -> None:
-    assert _run_list("--schema") == scenario_files.schema_text()
-
-
 def test_wheel_includes_scenarios(tmp_path: Path) -> None:
     root = Path(drkit.__file__).parents[1]
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path / "dist")]
@@ -118,4 +114,4 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
     directory, *names = result.stdout.split()
     assert directory == str(tmp_path / "site/drkit/chaos")
     assert names == list(_scenarios_by_name())
-    assert (tmp_path / "site/drkit/chaos" / scenario_files.SCHEMA_FILE).is_file()
+    assert (tmp_path / "site/drkit/chaos/scenario.schema.json").is_file()

@@ -16,7 +16,6 @@ from ruamel.yaml import YAML
 
 from drkit.common.bundled_files import bundled_dir
 from drkit.common.errors import ConfigurationError, UsageError
-from drkit.drill import scenario_files
 from drkit.drill.resolved_scenario import (
     NO_FAILOVER,
     NOTHING_LOST,
@@ -42,6 +41,7 @@ from drkit.drill.scenario_model import (
     parse_bytes,
     parse_seconds,
 )
+from tools import scenario_schema
 
 PROBES = "title: t\nprobes:\n  - {kind: sql-write, window: 15s}\n"
 FAULT = "faults: [{fault: drain, on: {node: worker}}]\n"
@@ -202,24 +202,23 @@ def test_schema_covers_all_probes_faults_expectations_and_invariants() -> None:
         PATCHES_KEPT,
         NO_FAILOVER,
     )
-    shape = scenario_files.json_schema()
+    shape = scenario_schema.json_schema()
     assert set(shape["properties"]["probes"]["items"]["discriminator"]["mapping"]) == set(PROBE_KINDS)
     assert set(shape["properties"]["faults"]["items"]["discriminator"]["mapping"]) == set(FAULT_KINDS) == set(FAULTS)
 
 
 def test_shipped_schema_is_up_to_date() -> None:
-    assert (bundled_dir("chaos") / scenario_files.SCHEMA_FILE).read_text(
-        encoding="utf-8"
-    ) == scenario_files.schema_text()
+    """Run ``python -m tools.scenario_schema`` if it is not."""
+    assert json.loads(scenario_schema.SCHEMA_FILE.read_text(encoding="utf-8")) == scenario_schema.json_schema()
 
 
 def _schema_error_paths(document: object) -> list[str]:
-    checker = Draft202012Validator(scenario_files.json_schema())
+    checker = Draft202012Validator(scenario_schema.json_schema())
     return sorted(".".join(map(str, error.absolute_path)) for error in checker.iter_errors(document))
 
 
 def test_schema_accepts_shipped_scenarios_and_locates_errors() -> None:
-    Draft202012Validator.check_schema(scenario_files.json_schema())
+    Draft202012Validator.check_schema(scenario_schema.json_schema())
     for entry in find_scenarios(None):
         document = YAML(typ="safe").load(entry.file.read_text(encoding="utf-8"))
         assert _schema_error_paths(json.loads(json.dumps(document))) == [], entry.name
@@ -238,7 +237,7 @@ def test_shipped_scenario_has_rationale_suite_window_and_schema(name: str) -> No
     assert scenario.suite
     assert any(probe.window is not None for probe in scenario.probes)
     first = entry.file.read_text(encoding="utf-8").partition("\n")[0]
-    assert first == f"# yaml-language-server: $schema={scenario_files.SCHEMA_FILE}"
+    assert first == f"# yaml-language-server: $schema={scenario_schema.SCHEMA_FILE.name}"
 
 
 def test_shipped_scenarios_cover_fault_and_probe_kinds() -> None:

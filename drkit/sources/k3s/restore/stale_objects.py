@@ -27,7 +27,6 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Operation, Resource
 from drkit.cluster.kube.restorable import (
     RESTORE_RECORD,
-    is_volume_job,
     provisioner,
     strip_generated_fields,
     unbind_claim,
@@ -61,7 +60,6 @@ CSI_NODES = _resource("storage.k8s.io", "v1", "csinodes", "CSINode", namespaced=
 CLUSTERS = _resource("postgresql.cnpg.io", "v1", "clusters", "Cluster")
 POOLERS = _resource("postgresql.cnpg.io", "v1", "poolers", "Pooler")
 _STATEFUL_SETS = _resource("apps", "v1", "statefulsets", "StatefulSet")
-_JOBS = _resource("batch", "v1", "jobs", "Job")
 
 WORKLOADS = (
     _resource("apps", "v1", "deployments", "Deployment"),
@@ -69,7 +67,7 @@ WORKLOADS = (
     _STATEFUL_SETS,
     _resource("apps", "v1", "daemonsets", "DaemonSet"),
     _resource("batch", "v1", "cronjobs", "CronJob"),
-    _JOBS,
+    _resource("batch", "v1", "jobs", "Job"),
 )
 CLEANUP_KINDS = (
     CLAIMS,
@@ -139,16 +137,11 @@ def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan
     lost = _lost_volumes(objects, request)
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
 
-    # The Jobs that read or filled a volume for a drkit process do not count as workloads.
-    volume_jobs = [job for job in objects[_JOBS] if is_volume_job(job)]
-    objects = {**objects, _JOBS: [job for job in objects[_JOBS] if not is_volume_job(job)]}
-
     records = _read_records(objects, request)
     to_recreate = _objects_to_recreate(objects, request, lost_claims)
 
     operations = (
         *_record_restore(records, request),
-        *_delete_stale(_JOBS, volume_jobs, request),
         *_delete_pods(objects[PODS], request),
         *_record_objects(to_recreate, records, request),
         *_detach_claims(objects, request, lost_claims),

@@ -48,7 +48,7 @@ def main() -> None:
         _load_borg(request)
         outcome = Result(_run_task(request, controller))
     except UnsupportedBorg as error:
-        outcome = Failure("SourceFailed", str(error), "install drkit again; in a Job, use the image of this version")
+        outcome = Failure("SourceFailed", str(error), "install drkit again")
     except TaskFailed as error:
         outcome = error.failure
     except SystemExit as error:

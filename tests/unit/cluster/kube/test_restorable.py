@@ -264,16 +264,6 @@ def test_read_only_kinds_are_skipped() -> None:
     assert _reason("metrics.k8s.io", "pods", _object("metrics.k8s.io/v1", "PodMetrics"), "get", "list")
 
 
-@pytest.mark.parametrize(("group", "plural", "kind"), [("batch", "jobs", "Job"), ("", "pods", "Pod")])
-def test_jobs_that_read_volumes_are_not_restored(group: str, plural: str, kind: str) -> None:
-    labels = {"app.kubernetes.io/name": "drkit", "app.kubernetes.io/component": "volume"}
-    metadata = {"namespace": "drkit-volumes", "labels": labels}
-    assert _reason(group, plural, _object("v1", kind, metadata)) == "node-state"
-    assert _reason(group, plural, _object("v1", kind, {**metadata, "namespace": "shop"})) == ""
-    assert _reason(group, plural, _object("v1", kind, {**metadata, "labels": {}})) == ""
-    assert _reason("networking.k8s.io", "networkpolicies", _object("v1", "NetworkPolicy", metadata)) == ""
-
-
 @pytest.mark.parametrize(("name", "is_deleted"), [("data-queue-1", True), ("queue-1-scratch", False)])
 def test_claim_of_a_surplus_pod_is_being_deleted_but_an_ephemeral_one_is_not(name: str, *, is_deleted: bool) -> None:
     metadata = {"name": name, "ownerReferences": [{"kind": "Pod", "name": "queue-1"}]}

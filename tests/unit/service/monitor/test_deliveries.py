@@ -51,5 +51,5 @@ def test_evidence_ages_is_renewed_and_belongs_to_one_url(monkeypatch: pytest.Mon
 
 
 def test_settings_that_report_no_failed_backup_do_not_count() -> None:
-    config = configure(events=["recovery"], ping={"prune": {"env": "PING_URL"}})
+    config = configure(urls=[], ping={"prune": {"env": "PING_URL"}})
     assert [finding.hint.partition("=")[0] for finding in assess_deliveries(config, NOON)] == ["NOTIFY_URL", "PING_URL"]

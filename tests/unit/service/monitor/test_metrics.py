@@ -1,10 +1,9 @@
-"""Tests for metrics and their delivery by text file, Pushgateway and HTTP endpoint."""
+"""Tests for metrics and their delivery by text file and HTTP endpoint."""
 
 from __future__ import annotations
 
 import stat
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -23,7 +22,6 @@ from drkit.service.status.run import StatusResult
 from drkit.vault.site import Site
 from tests.support.builders import NOON, point, source
 from tests.support.drill.example import passed
-from tests.support.http_sink import Sink, sink
 from tests.support.monitor.facts import EVIL, HOUR, make_facts
 from tests.support.monitor.metrics import parse_metrics, sample_status
 from tests.support.prometheus import program
@@ -137,32 +135,6 @@ def test_text_file_is_replaced_atomically_and_world_readable(tmp_path: Path) -> 
     (tmp_path / "taken.prom").mkdir()
     with pytest.raises(DeliveryFailed, match="cannot be written"):
         prometheus.write_textfile(sample_status(), tmp_path / "taken.prom")
-
-
-@pytest.fixture
-def gateway() -> Iterator[Sink]:
-    with sink() as server:
-        yield server
-
-
-def test_push_replaces_the_cluster_group(gateway: Sink) -> None:
-    """Otherwise a removed source would stay in the Pushgateway forever."""
-    prometheus.push_metrics(sample_status(), f"http://{gateway.address}")
-    [pushed] = gateway.sent
-    assert (pushed.method, pushed.path) == ("PUT", "/metrics/job/drkit/cluster/docfast")
-    assert parse_metrics(pushed.body) == parse_metrics(prometheus.render_metrics(sample_status()))
-
-
-def test_failed_push_or_invalid_gateway_url_is_an_error(gateway: Sink) -> None:
-    gateway.status = 400
-    with pytest.raises(DeliveryFailed, match="400"):
-        prometheus.push_metrics(sample_status(), f"http://{gateway.address}")
-    with pytest.raises(DeliveryFailed):
-        prometheus.push_metrics(sample_status(), "http://127.0.0.1:1")
-    for wrong in ("http://user:secret@127.0.0.1", "file:///etc", "127.0.0.1:9091"):
-        with pytest.raises(UsageError) as refused:
-            prometheus.push_metrics(sample_status(), wrong)
-        assert "secret" not in refused.value.message
 
 
 def test_endpoint_serves_the_current_status_in_the_requested_format() -> None:

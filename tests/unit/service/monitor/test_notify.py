@@ -18,7 +18,6 @@ from drkit.common.findings import Finding
 from drkit.common.progress import TextLog
 from drkit.config.model import Config
 from drkit.service.monitor.alerts import (
-    NotificationKind,
     SentAlert,
     SentAlerts,
     compose_notification,
@@ -37,8 +36,6 @@ from tests.support.monitor.facts import GOOD_POINT, make_facts
 from tests.support.monitor.notifications import Clock, Reporter, event
 
 HOUR = timedelta(hours=1)
-DAY = 86400.0
-ALL: tuple[NotificationKind, ...] = ("failure", "recovery", "missed")
 BROKEN = Finding(subject="job/backup", message="the job backup failed", hint="drkit check")
 SECRET = "hunter2hunter2"
 
@@ -299,13 +296,6 @@ def test_undelivered_message_is_not_recorded_as_sent(server: Sink, harness: Noti
     assert len(harness.messages()) == before + 1
 
 
-def test_only_configured_events_are_sent(server: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
-    harness = NotifierHarness(server, monkeypatch, events=["failure"])
-    for change in (JobChange.MISSED, JobChange.FAILURE, JobChange.RECOVERY, JobChange.FAILURE):
-        harness.new_notifier()(event(change))
-    assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]
-
-
 def test_messages_are_masked_sanitized_and_truncated(
     harness: NotifierHarness, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -379,22 +369,22 @@ def test_corrupt_state_causes_duplicates_instead_of_silence(harness: NotifierHar
 
 
 @given(
-    st.lists(st.tuples(st.integers(0, 40), st.sets(st.sampled_from("abc"))), max_size=30),
+    st.lists(st.tuples(st.integers(0, 10), st.sets(st.sampled_from("abc"))), max_size=30),
 )
-def test_problems_are_tracked_while_active_and_sent_at_most_daily(history: list[tuple[int, set[str]]]) -> None:
+def test_problems_are_tracked_while_active_and_sent_at_most_weekly(history: list[tuple[int, set[str]]]) -> None:
     sent_alerts: SentAlerts = {}
     now = NOON
     last: dict[str, datetime] = {}
 
-    for hours, active in history:
-        now += hours * HOUR
+    for days, active in history:
+        now += timedelta(days=days)
         found = [Finding(subject=key, message=key, hint="hint") for key in active]
-        changes = select_changes(sent_alerts, found, set(sent_alerts) - active, now, ALL, DAY)
+        changes = select_changes(sent_alerts, found, set(sent_alerts) - active, now)
         if changes:
             assert compose_notification("docfast", changes, sent_alerts, now).body
 
         for problem in (*changes.new, *changes.reminders):
-            assert problem.subject not in last or now - last[problem.subject] >= timedelta(days=1)
+            assert problem.subject not in last or now - last[problem.subject] >= timedelta(days=7)
             last[problem.subject] = now
         for key in changes.resolved:
             del last[key]
@@ -405,7 +395,7 @@ def test_problems_are_tracked_while_active_and_sent_at_most_daily(history: list[
 
 def test_clock_set_back_causes_a_reminder() -> None:
     sent_alerts = {"job/backup": SentAlert("x", NOON + 50 * HOUR, NOON + 50 * HOUR)}
-    changes = select_changes(sent_alerts, [BROKEN], (), NOON, ALL, DAY)
+    changes = select_changes(sent_alerts, [BROKEN], (), NOON)
     assert changes.reminders == (BROKEN,)
     assert "unknown time" in compose_notification("docfast", changes, sent_alerts, NOON).body
 

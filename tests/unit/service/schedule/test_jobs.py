@@ -51,16 +51,16 @@ def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
     assert jobs["prune"].uses == BOTH_VAULTS
 
 
-def test_jobs_that_transfer_volumes_have_no_default_limit(tmp_path: Path) -> None:
+def test_jobs_that_transfer_volumes_have_no_limit(tmp_path: Path) -> None:
     assert not any(job.transfers_volumes for job in _jobs(tmp_path, VAULTS).values())
     extra = "cluster: {kubeconfig: ssh, servers: [{name: a, address: 192.0.2.1}]}\n"
-    extra += 'schedule: {limit: 1h, verify: {cron: "0 5 * * *", limit: 2h}}\n'
+    extra += "schedule: {limit: 1h}\n"
     jobs = _jobs(tmp_path, VAULTS + extra)
     assert {name: (job.limit, job.transfers_volumes) for name, job in jobs.items()} == {
         "backup/cluster": (math.inf, True),
         "backup/databases": (3600, False),
         "prune": (3600, False),
-        "verify": (7200, True),
+        "verify": (math.inf, True),
         "verify-deep": (math.inf, True),
     }
     overview = describe_job(jobs["backup/cluster"], None, datetime.now(UTC), scheduler_running=False)
@@ -81,9 +81,9 @@ schedule:
   limit: 6h
   prune: null
   verify: "15 5 * * *"
-  verify_deep: {cron: "0 6 * * 0", limit: 90m}
-  drills: {cron: "0 2 * * 6", suite: weekly}
-  rehearsal: {cron: "0 1 * * *", limit: 2h}
+  verify_deep: "0 6 * * 0"
+  drills: "0 2 * * 6"
+  rehearsal: "0 1 * * *"
 rehearsal: {budget: 1}
 """
 
@@ -91,17 +91,10 @@ rehearsal: {budget: 1}
 
     assert set(jobs) == {"backup/cluster", "backup/databases", "verify", "verify-deep", "drills", "rehearsal"}
     assert {job.times.zone for job in jobs.values()} == {"Europe/Berlin"}
-    limits = {name: job.limit / 60 for name, job in jobs.items()}
-    assert limits == {
-        "backup/cluster": 360,
-        "backup/databases": 360,
-        "verify": 360,
-        "verify-deep": 90,
-        "drills": 360,
-        "rehearsal": 120,
-    }
+    assert {job.limit for job in jobs.values()} == {6 * 3600}
+    assert jobs["verify"].times.cron == "15 5 * * *"
 
-    assert jobs["drills"].arguments[:4] == ("drill", "run", "--suite", "weekly")
+    assert jobs["drills"].arguments[:4] == ("drill", "run", "--suite", "nightly")
     assert jobs["drills"].uses == BOTH_VAULTS | CLUSTER_LOCK
 
 
@@ -130,8 +123,6 @@ def test_declared_patches_are_reapplied_every_15_minutes(tmp_path: Path) -> None
     assert found.arguments == ("harden", "--config", str(tmp_path / "drkit.yaml"), "--json")
     assert found.times.cron == "*/15 * * * *"
     assert found.uses == CLUSTER_LOCK
-    dry_run = _jobs(tmp_path, f'{VAULTS}{PATCHES}schedule: {{harden: {{cron: "0 4 * * *", plan: true}}}}\n')["harden"]
-    assert dry_run.arguments[:2] == ("harden", "--plan")
     assert "harden" not in _jobs(tmp_path, f"{VAULTS}{PATCHES}schedule: {{harden: null}}\n")
 
 
@@ -165,12 +156,10 @@ def test_reap_job_is_scheduled_if_a_target_has_servers(tmp_path: Path, target: s
     [
         ("schedule: {verify: 1}\n", "4:12: schedule.verify", "expected"),
         ("schedule: {verify: '0 5 * *'}\n", "4:12: schedule.verify", "found 4 fields"),
-        ("schedule: {verify: {cron: '0 25 * * *'}}\n", "4:21: schedule.verify.cron", "bad hour"),
+        ("schedule: {verify: '0 25 * * *'}\n", "4:12: schedule.verify", "bad hour"),
         ("schedule: {time_zone: Europe/Berlinn}\n", "4:12: schedule.time_zone", "Europe/Berlinn is not known"),
         ("schedule: {limit: 0}\n", "4:12: schedule.limit", "greater than 0"),
         ("schedule: {limit: soon}\n", "4:12: schedule.limit", "such as 90m"),
-        ("schedule: {drills: {suite: nightly}}\n", "4:12: schedule.drills", "missing"),
-        ("schedule: {drills: {cron: '0 2 * * 6', suite: --all}}\n", "4:40: schedule.drills.suite", "expected"),
         ("schedule: {backups: '0 2 * * 6'}\n", "4:12: schedule.backups", "unknown key"),
     ],
 )

@@ -5,9 +5,6 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-import pytest
-from pydantic import ValidationError
-
 from drkit.common.errors import ConfigurationError, SchedulerLocked
 from drkit.config.model import Config
 from drkit.service.monitor.job_events import JobChange, JobOutcome
@@ -26,9 +23,8 @@ def test_metrics_command_follows_the_configuration(tmp_path: Path) -> None:
     file = tmp_path / "drkit.yaml"
     prom = tmp_path / "metrics/drkit.prom"
     assert metrics_arguments(_config(tmp_path), file) == ()
-    both = _config(tmp_path, push="http://gateway:9091", textfile=str(prom))
-    options = ("--textfile", str(prom), "--push", "http://gateway:9091")
-    assert metrics_arguments(both, file) == ("metrics", *options, "--config", str(file))
+    config = _config(tmp_path, textfile=str(prom))
+    assert metrics_arguments(config, file) == ("metrics", "--textfile", str(prom), "--config", str(file))
 
 
 def test_systemd_unit_can_write_the_metrics_textfile(tmp_path: Path) -> None:
@@ -44,13 +40,6 @@ def test_systemd_unit_restarts_after_possibly_transient_errors(tmp_path: Path) -
     assert "Restart=on-failure" in lines
     [final] = [line.partition("=")[2].split() for line in lines if line.startswith("RestartPreventExitStatus=")]
     assert not {str(error.exit_code) for error in (ConfigurationError, SchedulerLocked)} & set(final)
-
-
-@pytest.mark.parametrize("wrong", ["gateway:9091", "http://me:hidden@gateway", "ftp://gateway", "http://gateway:x"])
-def test_invalid_push_url_is_rejected_on_load(tmp_path: Path, wrong: str) -> None:
-    """A password in the URL would appear in the process list."""
-    with pytest.raises(ValidationError, match=r"metrics.push"):
-        _config(tmp_path, push=wrong)
 
 
 def test_publish_failure_and_recovery_are_logged_once(tmp_path: Path) -> None:
@@ -69,7 +58,7 @@ def test_publish_failure_and_recovery_are_logged_once(tmp_path: Path) -> None:
 
 
 def test_missed_and_interrupted_runs_publish_no_metrics(tmp_path: Path) -> None:
-    """These jobs run again at once, and shutdown must not wait for a gateway."""
+    """These jobs run again at once, and shutdown must not wait for the metrics."""
     runs = tmp_path / "runs"
     publish = MetricsPublisher((*PROGRAM, "count", str(runs)), threading.Event(), RecordingLog())
     publish(event(JobChange.MISSED, outcome=None))

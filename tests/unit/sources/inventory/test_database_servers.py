@@ -20,7 +20,7 @@ from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory import database_servers
 from drkit.sources.inventory.dumps import Role
 from drkit.sources.inventory.server_processes import Container, find_server_processes
-from drkit.sources.inventory.time_limit import TimeLimit
+from drkit.sources.inventory.time_limit import run_with_time_limit
 from drkit.sources.kinds import report_inventory
 from drkit.sources.volumes.discover import claim_sources
 from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, running_pod
@@ -80,17 +80,12 @@ def test_name_of_a_directory_cannot_report_a_server_in_another_container(tmp_pat
     assert found == {victim.key: []}
 
 
-def test_slow_pods_use_up_only_the_time_of_their_own_namespace() -> None:
+def test_progress_does_not_extend_the_time_of_a_slow_pod() -> None:
     def trickle() -> None:
         while True:
             watchdog.note_progress()
             watchdog.raise_if_canceled()
             time.sleep(0.01)
 
-    limit = TimeLimit(0.05)
     with pytest.raises(SourceFailed, match="no answer within"):
-        limit.run("guest", trickle)
-    with pytest.raises(SourceFailed, match="used up the time"):
-        limit.run("guest", trickle)
-
-    assert limit.run("shop", lambda: "primary") == "primary"
+        run_with_time_limit(0.05, trickle)

@@ -262,13 +262,12 @@ def test_reason_has_the_expiry_and_a_printable_note() -> None:
 
 
 def test_date_of_a_database_point_does_not_expire_a_cluster_point() -> None:
-    """A delegated key can sign a point of databases with any date."""
-    forged = _by_hand(point(NOON.replace(year=9999, month=12, day=31)))
+    later = _by_hand(point(NOON.replace(year=9999, month=12, day=31)))
     newest = point(NOON, [source("datastore")])
     pinned = _by_hand(point(NOON - timedelta(days=5), [source("datastore")]))
 
     assert pinned.id in retention.points_to_keep(
-        [forged, newest, pinned], RetentionPolicy(daily=1, weekly=0), "databases"
+        [later, newest, pinned], RetentionPolicy(daily=1, weekly=0), "databases"
     )
 
 

@@ -257,15 +257,7 @@ def test_first_backups_of_a_restored_cluster_do_not_displace_the_last_of_the_old
     assert [kept.get(point.id) for point in points] == ["daily 1", reason, None]
 
 
-@pytest.mark.parametrize(
-    ("main", "delegated", "superseded"),
-    [(("", "a"), ("", "a"), [0, 2]), (("",), ("", "z"), []), ((), ("", "a"), []), (("a",), ("", "z"), [1])],
-)
-def test_only_the_main_key_declares_a_cluster_superseded(
-    main: tuple[str, ...], delegated: tuple[str, ...], superseded: list[int]
-) -> None:
-    points = [
-        Point(descriptor().summarize().replace(restored_by=restore, delegated=number >= len(main)), {})
-        for number, restore in enumerate(main + delegated)
-    ]
+@pytest.mark.parametrize(("restores", "superseded"), [(("", "a", "", "a"), [0, 2]), (("", ""), []), (("b", "a"), [1])])
+def test_last_restore_supersedes_the_earlier_clusters(restores: tuple[str, ...], superseded: list[int]) -> None:
+    points = [Point(descriptor().summarize().replace(restored_by=restore), {}) for restore in restores]
     assert superseded_points(points) == [points[number] for number in superseded]

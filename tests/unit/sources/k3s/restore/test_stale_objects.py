@@ -105,15 +105,6 @@ def planned_operations(*objects: Object, request: CleanupRequest = SKIP_DB_CLAIM
     ]
 
 
-def test_jobs_that_read_volumes_are_deleted_unless_this_restore_has_started_them() -> None:
-    metadata = {"labels": {"app.kubernetes.io/name": "drkit", "app.kubernetes.io/component": "volume"}}
-    old = make_object(JOBS, "old", "drkit-volumes", metadata=metadata, spec={})
-    new = make_object(JOBS, "new", "drkit-volumes", at=NEW, metadata=metadata, spec={})
-    assert [step for step in planned_operations(old, new) if step[1].startswith("Job")] == [
-        ("delete", "Job drkit-volumes/old")
-    ]
-
-
 def test_objects_of_old_machines_are_deleted() -> None:
     found = {subject for verb, subject in planned_operations(*OBJECTS) if verb == "delete"}
     assert found == {
