@@ -23,7 +23,7 @@ from tests.support.terminal import Answers, converse
 AUTHORITIES = Path(ssl.get_default_verify_paths().cafile)
 """This machine may reach the package registries through a proxy."""
 FOREIGN = "glibc-2.28"
-_FOREIGN_PROGRAMS = ("bash", "coreutils", "grep", "gzip", "python 3.9.*", "sed", "tar", "util-linux")
+_FOREIGN_PROGRAMS = ("bash", "coreutils", "gnupg", "grep", "gzip", "python 3.9.*", "sed", "tar", "util-linux")
 
 
 def install_commands() -> str:
