@@ -228,7 +228,7 @@ def _loaded_sources(plan: RestorePlan, history: RestoreHistory) -> Iterator[str]
         if result is None or result.skipped or not step.source:
             continue
 
-        # A database that was recovered from the WAL can arrive with its server's files, and is then only compared.
+        # No step loads the objects. Those that apply them report a comparison.
         if step.loads_source or result.compared:
             yield step.source
 

@@ -26,7 +26,7 @@ RBAC_DIRECTORY: Final = Path(__file__).parent.parent
 GATE_NAME: Final = "drkit-gate"
 """The admission policy, and its binding, with which a restore keeps pods from starting."""
 REQUIRED_LABEL: Final = "drkit.dev/required"
-"""A pod with this label passes the gate. drkit sets it, and so can the user, on a pod that the restore needs."""
+"""A pod with this label passes the gate. The user can set it on a pod that the restore needs."""
 DRKIT_LABELS: Final = {"app.kubernetes.io/name": "drkit"}
 """The label on all of drkit's objects."""
 

@@ -220,16 +220,6 @@ class PodServer(Value):
         return Ref.parse(self.entry["workload"])
 
 
-class ServerFiles(Value):
-    """The data directory of a PostgreSQL server, and what is needed to run it."""
-
-    file: str = ""
-    """The path of a tar file on this machine."""
-    image: str = ""
-    architecture: str = ""
-    """As ``uname -m`` prints it."""
-
-
 class DumpDetails(Details):
     """The details of one database's dump."""
 
@@ -312,5 +302,3 @@ class GlobalsDetails(Details):
     """The checksum of the statements."""
     databases: list[str] = []
     """The sources with a connection string that are on this server."""
-    physical: ServerFiles = ServerFiles()
-    """Its fields are empty unless a restore has recovered the server from its WAL, and can clone it."""

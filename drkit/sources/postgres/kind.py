@@ -190,15 +190,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
 
         from drkit.sources.postgres.restore.point_in_time import RecoverFromWal
 
-        target = config.targets.get(request.target)
-        rebuilds = (
-            target is not None and request.policies.succeeds_old_cluster and not (target.databases_only or request.only)
-        )
-
-        # A rebuild of the entire cluster can clone the recovered data directory instead of loading dumps. But a clone
-        # has all databases from one time, so it is no option if --take names another recovery point for one of them.
-        mixes_times = any(source.startswith(self.name) for source, _ in request.take)
-        return [RecoverFromWal(keep_files=rebuilds and not mixes_times)]
+        return [RecoverFromWal()]
 
 
 class Globals(SourceKind[GlobalsDetails]):

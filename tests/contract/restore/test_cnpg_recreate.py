@@ -192,9 +192,12 @@ def test_foreign_or_missing_cluster_is_refused(memory_server: MemoryApi) -> None
         remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
 
 
-def test_cluster_is_created_from_manifests_and_a_missing_primary_is_reported(memory_server: MemoryApi) -> None:
+def test_cluster_is_created_from_manifests_and_a_missing_primary_is_reported(
+    memory_server: MemoryApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drkit.sources.postgres.restore.cnpg_recreate.PRIMARY_TIMEOUT_SECONDS", 0)
     recreated = build_replacement(cluster(), [], {}, ID)
     memory_server.objects.clear()
     with pytest.raises(RestoreFailed, match=r"after 0 s waiting for postgres/main-db: it has no primary yet"):
-        create_cluster(make_client(memory_server), MAIN, ID, recreated, seconds=0)
+        create_cluster(make_client(memory_server), MAIN, ID, recreated)
     assert names(memory_server, CLUSTERS) == ["main-db"]

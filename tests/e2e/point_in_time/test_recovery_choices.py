@@ -240,13 +240,14 @@ def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeyp
     before = history.write(1)
     history.create("blog")
     history.sql("drop database shop", database="blog")
+    history.sql("create database closed allow_connections false", database="blog")
     ContinuousWal(history.archive).back_up()
 
-    for at, names in ((before, ["postgres", "shop"]), (None, ["blog", "postgres"])):
+    for at, names in ((before, ["postgres", "shop"]), (None, ["blog", "closed", "postgres"])):
         with recovery(history, at=at) as step:
-            ((*databases, roles),) = (point.sources for point in step.recover(keep_files=True))
+            ((*databases, roles),) = (point.sources for point in step.recover())
         assert [entry.name for entry in databases if entry.ok] == [f"database/space/main/{name}" for name in names]
-        assert (roles.name, Path(roles.details["physical"]["file"]).exists()) == ("globals/space/main", True)
+        assert roles.name == "globals/space/main"
 
     with recovery(history, only=("database/space/main/shop",)) as step, pytest.raises(DrkitError, match="was dropped"):
         step.describe()

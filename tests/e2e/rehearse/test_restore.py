@@ -53,4 +53,3 @@ def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
     assert not report["differing_objects"], report["warnings"]
     assert report["writes"]["rpo_met"]
     assert report["writes"]["recovered"] > 0
-    assert "exact clone of the recovered server" in str(report["notes"])

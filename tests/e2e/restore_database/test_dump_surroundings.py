@@ -15,9 +15,8 @@ from drkit.config.loader import load_config
 from drkit.sources.postgres import checks
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.load import refused_rows
-from drkit.sources.postgres.restore import cnpg_clone, load_and_verify, target_database
+from drkit.sources.postgres.restore import load_and_verify, target_database
 from drkit_lab.postgres import LabPostgres
 from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import (
@@ -285,16 +284,6 @@ def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
     assert note.severity == "warning"
     assert "postgresql-99" in note.hint
     assert "docker pull postgres:99" in note.hint
-
-
-def test_files_with_another_collation_version_are_not_cloned(target: CaseServer) -> None:
-    target.create("create collation unused (provider = icu, locale = 'de', version = '1')")
-    access = target.access("pod")
-    assert isinstance(access, DatabaseInPod)
-    cnpg_clone._require_same_collations(access)
-    target.sql("create table word (spelling text collate unused primary key)")
-    with pytest.raises(SourceFailed, match="another version of the collation unused"):
-        cnpg_clone._require_same_collations(access)
 
 
 @pytest.mark.hours

@@ -20,7 +20,6 @@ from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
 from drkit.sources.objects.restore.steps import ApplyManifests, VerifyObjects
 from drkit.sources.postgres.restore import cnpg_handover
-from drkit.sources.postgres.restore.cnpg_clone import cloning_replacement
 from drkit.sources.postgres.restore.cnpg_handover import AwaitDatabaseReplicas, RestoreBootstrap
 from drkit.sources.postgres.restore.cnpg_spec import build_replacement
 from drkit.sources.postgres.restore.database_steps import CreatedCluster
@@ -117,16 +116,16 @@ def exported(old_cluster: Plane) -> Exported:
 
 @pytest.fixture(scope="module")
 def new_cluster(exported: Exported) -> Iterator[Plane]:
-    """Restore in mode ``manifests``. No operator runs, so the fixture creates the Clusters, as clones."""
+    """Restore in mode ``manifests``. No operator runs, so the fixture creates the Clusters."""
     with plane() as cluster, step_runner(exported, cluster) as runner:
         runner.run(ApplyManifests())
 
         for tool in TOOLS:
             name = Ref("shop", tool)
             original = runner.context.shared(BackedUpObjects).find_cnpg_cluster(name)
-            clone = cloning_replacement(name, build_replacement(original, [], {}, RESTORE))
-            cluster.api.apply(f"{CLUSTERS}/{tool}", clone.cluster, dry_run=False)
-            runner.results[tool] = CreatedCluster(cluster=name, cloned=True)
+            replacement = build_replacement(original, [], {}, RESTORE)
+            cluster.api.apply(f"{CLUSTERS}/{tool}", replacement.cluster, dry_run=False)
+            runner.results[tool] = CreatedCluster(cluster=name)
 
         with pytest.raises(AssertionError, match="Only one bootstrap method"):
             cluster.kubectl("apply", "-f", "-", stdin=json.dumps(manifests("client-side", 1)[1]))

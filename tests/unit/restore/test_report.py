@@ -297,18 +297,3 @@ def test_summary_names_what_was_not_verified() -> None:
     outcome = f"restored {report.point} in {report.rto_seconds:.0f} s, mode {report.mode}"
     output = parse_output(json.dumps(to_document(report)).encode())
     assert summarize_run(output, 0) == f"{outcome}; not verified: database/billing"
-
-
-def test_database_of_a_cloned_server_is_back_without_a_load() -> None:
-    database = PlannedSource("database/postgres/main-db/docfast", "20260301T030000Z-abc123", 0, 0)
-    written = _Journal(_plan().replace(sources=(database,)))
-    written.attempt(0)
-
-    def report_with(action: str, result: StepResult) -> str:
-        step = f"{action} postgres/main-db/docfast"
-        written.records.append(StatusEntry(step=step, status=RunStatus.DONE, result=result))
-        return "\n".join(report_output.format_report(written.report()))
-
-    line = f"back: {database.source} as of 2026-03-01T03:00:00Z"
-    assert line not in report_with("load", StepResult(skipped=True))
-    assert line in report_with("verify", StepResult(compared=("row counts",)))

@@ -479,7 +479,7 @@ def test_retries_stop_when_another_step_has_failed() -> None:
 @pytest.mark.parametrize(
     "result",
     [
-        CreatedCluster(cluster=Ref("shop", "db"), cloned=True, refused={"manifests/shop/poolers/a": "denied"}),
+        CreatedCluster(cluster=Ref("shop", "db"), refused={"manifests/shop/poolers/a": "denied"}),
         LoadedDatabase(missing=(("public.orders", 2),)),
         UpdatedDns(addresses=("192.0.2.1",), records={"shop.example A": "changed"}),
     ],

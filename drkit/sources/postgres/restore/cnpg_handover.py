@@ -1,6 +1,6 @@
 """The last steps for a recreated CloudNativePG cluster: its own bootstrap, and its replicas.
 
-A restore creates the Cluster with a temporary ``spec.bootstrap``, so that it starts empty or as a clone, and keeps the
+A restore creates the Cluster with a temporary ``spec.bootstrap``, so that it starts empty, and keeps the
 user's in an annotation. These steps run once its databases are loaded.
 """
 

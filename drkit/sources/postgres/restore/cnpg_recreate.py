@@ -97,14 +97,9 @@ def remove_old_cluster(
 
 
 def create_cluster(
-    api: KubeApi,
-    cluster: Ref,
-    restore_id: str,
-    replacement: ReplacementCluster | None = None,
-    *,
-    seconds: float = PRIMARY_TIMEOUT_SECONDS,
+    api: KubeApi, cluster: Ref, restore_id: str, replacement: ReplacementCluster | None = None
 ) -> PostgresInstance:
-    """Create the replacement Cluster, wait up to ``seconds`` for a ready primary, and then delete the record.
+    """Create the replacement Cluster, wait for a ready primary, and then delete the record.
 
     Args:
         replacement: the manifest to apply. Defaults to the one that ``remove_old_cluster`` recorded.
@@ -128,7 +123,14 @@ def create_cluster(
         return primary
 
     hint = f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}"
-    return wait_for(str(cluster), find_primary, seconds=seconds, interval=_POLL_SECONDS, error=RestoreFailed, hint=hint)
+    return wait_for(
+        str(cluster),
+        find_primary,
+        seconds=PRIMARY_TIMEOUT_SECONDS,
+        interval=_POLL_SECONDS,
+        error=RestoreFailed,
+        hint=hint,
+    )
 
 
 def _create_if_missing(api: KubeApi, cluster: Ref, restore_id: str, replacement: ReplacementCluster | None) -> None:

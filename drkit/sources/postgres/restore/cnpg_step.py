@@ -27,8 +27,7 @@ from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, adm
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, object_selector
 from drkit.sources.objects.restore.steps import by_selector, try_apply
-from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
-from drkit.sources.postgres.restore.cnpg_recreate import PRIMARY_TIMEOUT_SECONDS, is_created_by
+from drkit.sources.postgres.restore.cnpg_recreate import PRIMARY_TIMEOUT_SECONDS, create_cluster, is_created_by
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, planned_databases, planned_loads
 from drkit.sources.volumes.storage_waits import awaiting_storage
@@ -43,11 +42,7 @@ _CLUSTER_DEFINITION: Final = "manifests/-/customresourcedefinitions.apiextension
 
 
 class RecreateCluster(Step):
-    """Creates a Cluster, either empty or as a clone.
-
-    The step's source has the cluster's roles and, after a recovery from the WAL, its files. It is empty if the roles
-    have no backup.
-    """
+    """Creates an empty Cluster. The step's source has the cluster's roles, and is empty if they have no backup."""
 
     action = "postgres"
     title = "recreate the CloudNativePG cluster and wait for its primary"
@@ -150,7 +145,7 @@ class RecreateCluster(Step):
 
         try:
             with awaiting_storage(api, call.context, self.cluster.namespace, self._is_own_claim):
-                cloned = create_or_clone(api, call, self.cluster, replacement)
+                create_cluster(api, self.cluster, call.context.restore_id, replacement)
         except KubeRefused as error:
             if error.status in DENIALS:
                 raise PrerequisiteRefused(
@@ -158,7 +153,7 @@ class RecreateCluster(Step):
                 ) from error
             raise
 
-        return CreatedCluster(cluster=self.cluster, cloned=cloned)
+        return CreatedCluster(cluster=self.cluster)
 
     def _create_poolers(self, call: StepCall) -> Mapping[ObjectEntry, str]:
         """Create the Cluster's Poolers, and return those that were refused."""

@@ -5,8 +5,7 @@ properties. The steps decide and report, and ``load_and_verify`` does the work. 
 reached through a connection string.
 
 The dump is loaded into a *staging* database with a temporary name, unless an empty database has the final name already.
-``drkit undo`` *swaps* the staging database with the live one, which it keeps under another name. A CloudNativePG
-cluster that is a *clone* of a server recovered from the WAL has its data already, and is only analyzed and verified.
+``drkit undo`` *swaps* the staging database with the live one, which it keeps under another name.
 
 A server without an operator is *new* if the restore has started its workload. Its image has then created databases,
 perhaps with the tables of a script, and these are swapped out too.
@@ -21,7 +20,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
-from typing import ClassVar
 
 from drkit.cluster import cnpg
 from drkit.cluster.kube.api import KubeClient
@@ -86,7 +84,6 @@ class CreatedCluster(AppliedObjects):
     unmasked = ("cluster",)
 
     cluster: Ref
-    cloned: bool = False
 
 
 class StartedServer(StepResult):
@@ -101,17 +98,10 @@ class StartedServer(StepResult):
 class _ServerStep(Step):
     """A step that works on a PostgreSQL server."""
 
-    runs_on_clone: ClassVar[bool] = False
-    """A clone of a recovered server has its roles and databases already."""
-
     cluster: Ref | None = None
     """The CloudNativePG cluster or the workload; None for a server that is reached through a connection string."""
 
     def is_skipped(self, context: RestoreContext) -> bool:
-        clones = [created.cluster for created in context.results_of(CreatedCluster) if created.cloned]
-        if self.cluster in clones and not self.runs_on_clone:
-            return True
-
         # "postgres NAMESPACE/NAME" is the id of the steps RecreateCluster and StartServer.
         has_no_server = isinstance(context.results.get(f"postgres {self.cluster}"), GivenUp)
         return has_no_server or super().is_skipped(context)
@@ -455,7 +445,6 @@ class AnalyzeDatabase(DatabaseStep):
     is_essential = False
     title = "collect planner statistics"
     limit = ConcurrencyLimit("statistics", PARALLEL_LOADS)
-    runs_on_clone = True
 
     def run(self, call: StepCall) -> None:
         database = self.target(call)
@@ -468,7 +457,6 @@ class VerifyDatabase(DatabaseStep):
     action = "verify"
     title = "compare row counts, and any checksums, with the backup"
     category = StepCategory.VERIFICATION
-    runs_on_clone = True
 
     def run(self, call: StepCall) -> StepResult:
         database = self.target(call)

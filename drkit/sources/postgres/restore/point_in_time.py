@@ -36,7 +36,6 @@ from drkit.sources.postgres.details import (
     DumpedInstance,
     GlobalsDetails,
     PodServer,
-    ServerFiles,
 )
 from drkit.sources.postgres.restore import recovered_dumps
 from drkit.sources.postgres.wal.archive import WalArchive, WalListing
@@ -83,9 +82,6 @@ class RecoverFromWal(RecoveryStep):
     action = "recover-wal"
     title = "recover PostgreSQL from its base backups and WAL, and dump the recovered databases"
 
-    keep_files: bool
-    """Also keep the files of CloudNativePG clusters, so that they can be cloned."""
-
     def preview(self, context: RestoreContext) -> list[str]:
         return _start_recovery(context).describe()
 
@@ -94,7 +90,7 @@ class RecoverFromWal(RecoveryStep):
         recovery = _start_recovery(context)
 
         try:
-            points = recovery.recover(keep_files=self.keep_files)
+            points = recovery.recover()
         except DrkitError as error:
             if context.restore_id:  # a run without an id has no journal, and cannot be resumed
                 again = "again " if context.request.allow_data_loss else ""
@@ -217,8 +213,8 @@ class PointInTimeRecovery:
 
         return [subject.describe() for subject in subjects] + self.warnings
 
-    def recover(self, *, keep_files: bool = False) -> list[Descriptor]:
-        """Recover the selected sources. With ``keep_files``, also keep the files of CloudNativePG clusters.
+    def recover(self) -> list[Descriptor]:
+        """Recover the selected sources.
 
         Raises:
             DrkitError: there is a loss that the user has not accepted. The hint names the choices.
@@ -230,7 +226,7 @@ class PointInTimeRecovery:
         points = []
         while subjects:
             for group in _group_by_server(subjects):
-                if point := self._recover_server(group, keep_files=keep_files):
+                if point := self._recover_server(group):
                     points.append(point)
             self._settle()
 
@@ -451,7 +447,7 @@ class PointInTimeRecovery:
 
         return dump
 
-    def _recover_server(self, subjects: Sequence[_Subject], *, keep_files: bool) -> Descriptor | None:
+    def _recover_server(self, subjects: Sequence[_Subject]) -> Descriptor | None:
         """Recover the subjects of one server into a point. Return None if no database was recovered."""
         first = subjects[0]
         errors: list[DrkitError] = []
@@ -459,7 +455,7 @@ class PointInTimeRecovery:
         for window in first.choice.windows[:_MAX_BASE_BACKUPS_TRIED]:
             try:
                 with recover(self._archive, window, first.time) as server:
-                    point = self._create_point(server, window.record.stream, subjects, keep_files=keep_files)
+                    point = self._create_point(server, window.record.stream, subjects)
             except Exception as error:  # noqa: BLE001 - one server must not cost the others their recovery
                 errors.append(_as_failure(error))
                 continue
@@ -482,9 +478,7 @@ class PointInTimeRecovery:
         if dump is None:
             self.omitted.append(source)
 
-    def _create_point(
-        self, server: RecoveredServer, stream: str, subjects: Sequence[_Subject], *, keep_files: bool
-    ) -> Descriptor:
+    def _create_point(self, server: RecoveredServer, stream: str, subjects: Sequence[_Subject]) -> Descriptor:
         """Dump the roles and databases of a recovered server into a new point on this machine."""
         point = archive_names.new_point_id(server.time)
         directory = self._stack.enter_context(create_point_directory(point))
@@ -492,21 +486,11 @@ class PointInTimeRecovery:
 
         roles = recovered_dumps.dump_roles(server, f"globals/{stream}", directory)
         self.warnings += GlobalsDetails.of(roles).warnings
-
-        files = ServerFiles()
-        wants_clone = keep_files and subjects[0].takes_all and not self._find_pod_server(subjects[0], server.time)
-        if wants_clone and server.can_be_cloned:
-            files = recovered_dumps.export_files(server, directory)
-        elif wants_clone:
-            self.warnings.append(f"{stream} is loaded from dumps: it has tablespaces, or another CPU than this machine")
+        roles = roles.replace(details=GlobalsDetails(passwords=True).document())
 
         databases = []
         for subject in subjects:
             databases += [self._dump(server, subject, name, directory) for name in self._sources_of(subject, server)]
-
-        if not all(database.ok for database in databases):
-            files = ServerFiles()  # a clone would not have the databases that come from elsewhere
-        roles = roles.replace(details=GlobalsDetails(passwords=True, physical=files).document())
 
         created = server.time.replace(microsecond=0)
         descriptor = Descriptor(
@@ -531,7 +515,7 @@ class PointInTimeRecovery:
         names = list(subject.required)
         if subject.takes_all:
             prefix = f"{subject.history.source}/"
-            names += [prefix + name for name in recovered_dumps.list_open_databases(server)]
+            names += [prefix + name for name in recovered_dumps.list_databases(server)]
             names += [name for name, dump in self._dumps.items() if name.startswith(prefix) and dump.time > server.time]
 
         return list(dict.fromkeys(names))

@@ -1,4 +1,4 @@
-"""The dumps and files of a PostgreSQL server that was recovered from its WAL, as sources of a point on this machine.
+"""The dumps of a PostgreSQL server that was recovered from its WAL, as sources of a point on this machine.
 
 ``point_in_time`` calls these functions while the recovered server runs in a sandbox, as a *scratch server*. They write
 unencrypted files into the point's directory, and the rest of the restore reads those in place of archives in a vault.
@@ -25,7 +25,7 @@ from drkit.common.watchdog import note_progress
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
-from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails, ServerFiles
+from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.role_script import read_role_script
 from drkit.sources.postgres.scratch.server import ScratchServer
@@ -47,10 +47,10 @@ def reopen_databases(server: RecoveredServer) -> None:
         final_backup.reopen_all(session)
 
 
-def list_open_databases(server: RecoveredServer) -> list[str]:
-    """Return the names of the databases that accept connections, which a backup of the entire server would dump."""
+def list_databases(server: RecoveredServer) -> list[str]:
+    """Return the names of all databases that have data, also of those that accept no connections."""
     with server.scratch.dsn(server.login).connect() as session:
-        return [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
+        return [name for name, _is_open in session.execute(LIST_DATABASES)]
 
 
 def dump_database(server: RecoveredServer, source: str, name: str, directory: Path, *, checksums: bool) -> SourceEntry:
@@ -94,15 +94,6 @@ def dump_roles(server: RecoveredServer, source: str, directory: Path) -> SourceE
     with MemoryStream(roles.sql, {}) as script:
         entry = _save_source(script, source, "globals.sql", directory)
     return entry.replace(details=GlobalsDetails(warnings=roles.describe_gaps(source)).document())
-
-
-def export_files(server: RecoveredServer, directory: Path) -> ServerFiles:
-    """Save the server's data directory, so that a CloudNativePG cluster can be cloned from it."""
-    options = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast", "--no-manifest")
-    with _run_client(server.scratch, server.login, "pg_basebackup", options) as output:
-        entry = _save_source(output, "physical", "base.tar", directory)
-
-    return ServerFiles(file=entry.archive, image=server.profile.image, architecture=server.profile.architecture)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -522,7 +522,7 @@ class PrimaryDestination:
 
     def server(self) -> InstanceServer:
         """Return the current primary, waiting for one if necessary."""
-        primary = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
+        primary = cnpg.wait_for_primary(self.kube, self.cluster)
         runner = WatchedPodExec(self.kube, partial(cnpg.is_still_ready, self.kube, primary))
         return InstanceServer(runner, self.cluster.namespace, primary.pod, self.database, application=self.application)
 

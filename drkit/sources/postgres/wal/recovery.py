@@ -71,15 +71,12 @@ class RecoveredServer:
 
     scratch: ScratchServer
     time: datetime
-    profile: ServerProfile
     databases: dict[str, int]
     """The OID of each database, by name."""
     login: str
     """A database that accepts connections."""
     has_own_locales: bool
     """False if a locale of the archived server is missing here, and has a substitute."""
-    can_be_cloned: bool
-    """False if only dumps are of use: a tablespace was moved, or the archived server had another CPU."""
 
     def roll_back_prepared(self, database: str) -> None:
         """End a database's prepared transactions. They have not committed, and their locks would block readers."""
@@ -196,11 +193,9 @@ class _Recovery:
         return RecoveredServer(
             scratch=scratch,
             time=self._at,
-            profile=self._server,
             databases=databases,
             login=login,
             has_own_locales=not substituted,
-            can_be_cloned=not self._relocates_tablespaces and self._server.architecture == platform.machine(),
         )
 
     def _work_around(self, server_log: str) -> bool:

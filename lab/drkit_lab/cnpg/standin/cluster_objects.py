@@ -121,11 +121,6 @@ def _binding(spec: ClusterSpec) -> Object:
 
 def _settings(spec: ClusterSpec) -> Object:
     """Return the ConfigMap with the files that Patroni and ``instance.py`` read."""
-    source = spec.clone_from or {}
-    source_options = dict(source.get("connectionParameters", {}))
-    for option in _source_secrets(spec):
-        source_options[option] = f"{CERTIFICATES}/source-{option}"
-
     initdb = spec.bootstrap
     bootstrap = {
         "database": initdb.database,
@@ -133,7 +128,6 @@ def _settings(spec: ClusterSpec) -> Object:
         "managed_roles": spec.managed_roles,
         "post_init": initdb.post_init,
         "post_init_application": initdb.post_init_application,
-        "source": source_options,
     }
 
     return {
@@ -328,14 +322,8 @@ def _volumes(spec: ClusterSpec, name: str) -> list[Object]:
     return volumes
 
 
-def _source_secrets(spec: ClusterSpec) -> dict[str, Object]:
-    """Return the Secret references (``name`` and ``key``) for the PostgreSQL server to clone, by libpq option."""
-    source = spec.clone_from or {}
-    return {key.lower(): source[key] for key in ("sslKey", "sslCert", "sslRootCert", "password") if key in source}
-
-
 def _certificate_projection(spec: ClusterSpec) -> Object:
-    """Return a projected volume with the instance's certificates, and the credentials that it needs for cloning."""
+    """Return a projected volume with the instance's certificates."""
     items_by_secret = {
         spec.ca_secret: [{"key": "ca.crt", "path": "ca.crt"}],
         spec.server_secret: [
@@ -347,10 +335,6 @@ def _certificate_projection(spec: ClusterSpec) -> Object:
             {"key": "tls.key", "path": "replication.key"},
         ],
     }
-
-    for option, reference in _source_secrets(spec).items():
-        item = {"key": reference["key"], "path": f"source-{option}"}
-        items_by_secret.setdefault(reference["name"], []).append(item)
 
     sources = [{"secret": {"name": name, "items": items}} for name, items in items_by_secret.items()]
     return {"defaultMode": 0o640, "sources": sources}  # PostgreSQL refuses keys that all users can read

@@ -41,7 +41,6 @@ _TLS = {
     "ssl_cert_file": f"{CERTIFICATES}/server.crt",
     "ssl_key_file": f"{CERTIFICATES}/server.key",
 }
-_CLONE = {"method": "clone", "clone": {"command": "python3 /controller/instance.py clone", "no_params": True}}
 
 SOCKET_DIRECTORY = "/controller/run"
 """The same directory as in CloudNativePG."""
@@ -119,8 +118,6 @@ class ClusterSpec:
     updates_by_switchover: bool = False
     protects_primary: bool = True
     """Whether a disruption budget keeps the primary from being evicted (``enablePDB``)."""
-    clone_from: Mapping[str, Any] | None = None
-    """The entry of ``externalClusters`` that ``bootstrap.pg_basebackup`` names, or None if the cluster starts empty."""
 
     @property
     def app_secret(self) -> str:
@@ -196,12 +193,11 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
         lease_seconds=spec.get("primaryLease", {}).get("leaseDurationSeconds", PRIMARY_LEASE_SECONDS),
         updates_by_switchover=spec.get("primaryUpdateMethod") == "switchover",
         protects_primary=spec.get("enablePDB", True),
-        clone_from=_find_clone_source(spec),
     )
 
 
 def _parse_initdb(bootstrap: Object, cluster_name: str) -> InitdbSpec:
-    # The method is initdb or pg_basebackup. Both name the database, its owner and the Secret in the same way.
+    # Every method is taken for initdb. All name the database, its owner and the Secret in the same way.
     method: Object = next(iter(bootstrap.values()), {})
     database = method.get("database") or "app"
 
@@ -215,15 +211,6 @@ def _parse_initdb(bootstrap: Object, cluster_name: str) -> InitdbSpec:
         collate=method.get("localeCollate") or "C",
         ctype=method.get("localeCType") or "C",
     )
-
-
-def _find_clone_source(spec: Object) -> Object | None:
-    basebackup = spec.get("bootstrap", {}).get("pg_basebackup")
-    if not basebackup:
-        return None
-
-    external_clusters: dict[str, Object] = {entry["name"]: entry for entry in spec.get("externalClusters", ())}
-    return external_clusters.get(basebackup.get("source"), {})
 
 
 def owned_metadata(spec: ClusterSpec, name: str, labels: Mapping[str, str] | None = None) -> Object:
@@ -305,8 +292,6 @@ def _patroni_bootstrap(spec: ClusterSpec) -> Object:
             {"lc-ctype": spec.bootstrap.ctype},
         ],
     }
-    if spec.clone_from is not None:
-        bootstrap.update(_CLONE)
 
     bootstrap["post_init"] = "python3 /controller/instance.py bootstrap"
     return bootstrap

@@ -2,8 +2,8 @@
 
 This file is copied into the instance's pod on its own, so it must not import the rest of the package.
 
-It has four commands. The container starts with ``run``, which starts Patroni and ``sync``. When Patroni creates the
-cluster, it calls ``clone`` if there is a PostgreSQL server to clone, and then ``bootstrap``.
+It has three commands. The container starts with ``run``, which starts Patroni and ``sync``. When Patroni creates the
+cluster, it calls ``bootstrap``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import quote, urlencode
 
 SETTINGS = Path("/etc/cnpg-stand-in")
 SECRETS = Path("/etc/cnpg-stand-in-secrets")
@@ -205,30 +204,6 @@ def run_patroni() -> int:
             return os.waitstatus_to_exitcode(status)
 
 
-def clone() -> int:
-    """Apply ``bootstrap.pg_basebackup``. As in CloudNativePG, the source's configuration is replaced."""
-    source = json.loads((SETTINGS / "bootstrap.json").read_text())["source"]
-    data = Path(os.environ["PGDATA"])
-
-    environment = dict(os.environ)
-    if "password" in source:
-        password_file = Path(source.pop("password"))
-        environment["PGPASSWORD"] = password_file.read_text()
-
-    source_url = f"postgresql://?{urlencode(source, quote_via=quote)}"
-    argv = ["pg_basebackup", "-D", str(data), "-v", "-w", "-d", source_url]
-    status = subprocess.run(argv, env=environment, check=False).returncode
-    if status != 0:
-        return status
-
-    data.chmod(0o700)
-    (data / "patroni.dynamic.json").unlink(missing_ok=True)
-    for name in ("postgresql.conf", "postgresql.base.conf", "postgresql.auto.conf"):
-        (data / name).write_text("")
-
-    return 0
-
-
 def bootstrap() -> int:
     """Apply ``bootstrap.initdb`` in CloudNativePG's order. Patroni retries if this fails."""
     initdb = json.loads((SETTINGS / "bootstrap.json").read_text())
@@ -252,7 +227,7 @@ def bootstrap() -> int:
 
 
 def _application_statements(initdb: dict[str, Any], password: str) -> list[_Statement]:
-    """Return the statements that create the application's role and database. A clone gets only what it is missing."""
+    """Return the statements that create the application's role and database."""
     owner = quote_identifier(initdb["owner"])
     database = quote_identifier(initdb["database"])
 
@@ -261,21 +236,7 @@ def _application_statements(initdb: dict[str, Any], password: str) -> list[_Stat
     statements.append(_Statement(f"create database {database} owner {owner};"))
     statements += [_Statement(sql, initdb["database"]) for sql in initdb["post_init_application"]]
 
-    is_clone = bool(initdb.get("source"))
-    if not is_clone:
-        return statements
-
-    create_role, create_database = statements  # the method pg_basebackup has no post-init statements
-    role_name = quote_literal(initdb["owner"])
-    database_name = quote_literal(initdb["database"])
-
-    missing = []
-    if not psql(f"select 1 from pg_roles where rolname = {role_name}"):  # noqa: S608 - quoted
-        missing.append(create_role)
-    if not psql(f"select 1 from pg_database where datname = {database_name}"):  # noqa: S608 - quoted
-        missing.append(create_database)
-
-    return missing
+    return statements
 
 
 def _managed_role_statement(name: str, *, may_log_in: bool) -> _Statement:
@@ -286,6 +247,6 @@ def _managed_role_statement(name: str, *, may_log_in: bool) -> _Statement:
 
 
 if __name__ == "__main__":
-    commands = {"run": run_patroni, "sync": sync_forever, "bootstrap": bootstrap, "clone": clone}
+    commands = {"run": run_patroni, "sync": sync_forever, "bootstrap": bootstrap}
     command = commands[sys.argv[1]]
     sys.exit(command())

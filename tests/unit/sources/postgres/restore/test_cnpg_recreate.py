@@ -14,7 +14,6 @@ from drkit.cluster.cnpg import volume_bytes
 from drkit.common.values import Ref
 from drkit.sources.postgres.details import DumpDetails, DumpVersions
 from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
-from drkit.sources.postgres.restore.cnpg_clone import cloning_replacement
 from drkit.sources.postgres.restore.cnpg_recreate import (
     ClusterDependents,
     build_record,
@@ -83,9 +82,8 @@ def test_other_data_sources_are_set_aside_until_the_data_is_loaded(method: str) 
     assert initdb(recreated) == {"database": "shop", "owner": "keeper", "secret": {"name": "s"}}
     assert not {"externalClusters", "replica"} & recreated.cluster["spec"].keys()
     assert [warning.partition(";")[0] for warning in recreated.warnings] == ["no longer a replica of another cluster"]
-    for replacement in (recreated, cloning_replacement(CLUSTER, recreated)):
-        final = finished(replacement)["spec"]
-        assert (final["bootstrap"], final["externalClusters"]) == (spec["bootstrap"], spec["externalClusters"])
+    final = finished(recreated)["spec"]
+    assert (final["bootstrap"], final["externalClusters"]) == (spec["bootstrap"], spec["externalClusters"])
 
 
 def test_encoding_and_locale_come_from_the_descriptor() -> None:
