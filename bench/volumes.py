@@ -16,7 +16,7 @@ from bench.backup_tools import run
 from bench.counting_proxy import READ, SENT
 from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, SECONDS, TIMES, Figure, Results
 from bench.meter import Measurement, Program
-from bench.testbed import ROUND_TRIP_SECONDS, Testbed
+from bench.testbed import Testbed
 from bench.volume_site import STORED, VolumeSite, open_volume_site
 from bench.volume_tools import Borg, Drkit, Restic, VolumeTool, find_restic
 from drkit.common.errors import DrkitError
@@ -33,7 +33,6 @@ _TINY = "tiny"
 """The tiny volume shows each tool's fixed start."""
 _FILES = "files"
 _PHOTOS = "photos"
-_DISTANT = "files, distant vault"
 _THREE_NODES = "three nodes"
 _FILE_BYTES = 2_000
 _PHOTO_BYTES = 2_000_000
@@ -112,29 +111,6 @@ def measure(testbed: Testbed, results: Results, rounds: int, files: int, photos:
             _measure_three_nodes(site, results, [volume.path for volume in on_nodes])
 
 
-def measure_changes(testbed: Testbed, results: Results, rounds: int, files: int) -> None:
-    """Compare only the everyday backup of the small files with restic's. All rounds share one first backup."""
-    with open_volume_site(testbed) as site:
-        volume = Volume(site.directory / _FILES, files, _FILE_BYTES)
-        volume.write(range(files))
-        site.place_volumes([volume.path])
-        time.sleep(_SETTLE_SECONDS)
-
-        tools = [Restic(site, volume.path), Drkit(site, volume.path)]
-        for tool in tools:
-            _record_backup(results, f"{_DISTANT}, {FIRST}", tool, *tool.create())
-
-        site.to_box.round_trip = ROUND_TRIP_SECONDS
-        for _ in range(rounds):
-            volume.change_some_files()
-            for tool in tools:
-                _record_backup(results, f"{_DISTANT}, {CHANGED}", tool)
-            tools.reverse()
-
-        for tool in tools:
-            tool.remove()
-
-
 def _record(results: Results, case: str, tool: VolumeTool, *programs: Program) -> Measurement:
     measured, moved = tool.site.measure(programs)
     results.add(case, tool.name, measured, **moved)
@@ -206,9 +182,7 @@ def _measure_three_nodes(site: VolumeSite, results: Results, volumes: Sequence[P
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the ratios that have targets, and then each tool's own figures."""
-    ours = _cpu_seconds(results, _DISTANT, CHANGED, Drkit)
-    theirs = _cpu_seconds(results, _DISTANT, CHANGED, Restic)
-    summary = [_ratio(f"{_DISTANT}, {CHANGED}: CPU, drkit / restic", ours, theirs, target=1)]
+    summary: list[Figure] = []
 
     for volume in (_FILES, _PHOTOS):
         summary += _cpu_ratios(results, volume)
@@ -217,7 +191,7 @@ def figures(results: Results) -> Sequence[Figure]:
     title = "volumes on three nodes: time of drkit / Borg on one after the other"
     summary += results.ratio(_THREE_NODES, Drkit.name, Borg.name, title=title, target=0.5)
 
-    for volume in (_DISTANT, _TINY, _FILES, _PHOTOS):
+    for volume in (_TINY, _FILES, _PHOTOS):
         summary += _own_figures(results, volume)
 
     return [figure for figure in summary if figure.values]

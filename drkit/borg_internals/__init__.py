@@ -2,7 +2,7 @@
 
 Two programs use it, each in a process of its own. drkit's main process never imports Borg.
 
-- The guard (``guard.py``) is Borg's command line with additional checks and one more command. It runs on this
+- The guard (``guard.py``) is Borg's command line with additional checks and a few more commands. It runs on this
   machine.
 - The volume agent (``drkit.sources.volumes.agent``) uses Borg as a library. It is sent to a node together with this
   package, which therefore imports nothing else of drkit.

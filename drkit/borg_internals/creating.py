@@ -15,11 +15,9 @@ from borg.chunker import get_chunker
 from borg.helpers import Error, sig_int
 
 from drkit.borg_internals import guard
-from drkit.borg_internals.batching import BatchingRepository
-from drkit.borg_internals.item_cache import FILES_CACHE_DISABLED, ItemCache
 
 _SPARSE_BLOCK_BYTES = 2 * 1024**2
-_UNCHANGED_STATUS = "U"
+_FILES_CACHE_DISABLED = "d"
 _STAT_BLOCK_BYTES = 512
 """The unit of ``st_blocks`` (inode(7))."""
 
@@ -54,7 +52,7 @@ class FoundFile:
         cache = self._arguments["cache"]
         cache_mode = cache.cache_mode
         if not use_cache:
-            cache.cache_mode = FILES_CACHE_DISABLED
+            cache.cache_mode = _FILES_CACHE_DISABLED
         self._chunker.open_content = open_content
 
         try:
@@ -84,7 +82,6 @@ class BorgCreate:
         on_file: is called after each entry with its status letter and its path (``borg help create``, "Item flags").
         on_stop: is called on SIGTERM, before Borg writes a checkpoint and ends.
         store_special: is called instead of storing a regular file in ``special_paths``. It returns the status letter.
-        settled_before: see ``ItemCache``.
     """
 
     def __init__(
@@ -94,40 +91,31 @@ class BorgCreate:
         on_stop: Callable[[], None],
         special_paths: Collection[str],
         store_special: Callable[[FoundFile], str | None],
-        settled_before: int = 0,
     ) -> None:
         self._on_file = on_file
         self._on_stop = on_stop
         self._special_paths = special_paths
         self._store_special = store_special
-        self._settled_before = settled_before
 
         # Borg creates these during the run.
         self._archive: Any = None
         self._processors: Any = None
-        self._items: ItemCache | None = None
 
     def run(self, arguments: Sequence[str]) -> None:
         """Run the command with the guard's checks. ``arguments`` are those after ``borg create``."""
         guard.install_checks("create")
-        archiver.RemoteRepository = BatchingRepository
         archiver.FilesystemObjectProcessors = self._new_processors
         borg = archiver.Archiver(prog="borg")
         borg.print_file_status = self._on_file
 
-        is_complete = False
         with sig_int, self._checkpoint_on_sigterm():
             try:
                 borg.run(borg.parse_args(["create", *arguments]))
-                is_complete = True
             except Error as error:
                 # Borg 1.4 ends an interrupted run with its base error, after it has written the checkpoint.
                 is_interruption = self.was_interrupted and type(error) is Error
                 if not is_interruption:
                     raise
-            finally:
-                if self._items is not None:
-                    self._items.save(is_complete=is_complete)
 
     @property
     def was_interrupted(self) -> bool:
@@ -159,24 +147,15 @@ class BorgCreate:
 
         # Borg keeps the new archive in a local variable, but passes one of its bound methods to the processors.
         self._archive = processors.add_item.__self__
-        items = ItemCache(processors, self._archive, self._settled_before)
         process_file = processors.process_file
 
         def process_any_file(**file: Any) -> Any:
-            path = file["path"]
-            status = file["st"]
-
-            if path in self._special_paths:
+            if file["path"] in self._special_paths:
                 return self._store_special(FoundFile(process_file, processors.chunker, file))
-            if not items.covers(status):
-                return process_file(**file)
-            if items.reuse(path, status):
-                return _UNCHANGED_STATUS
-            return items.store(path, status, lambda: process_file(**file))
+            return process_file(**file)
 
         processors.process_file = process_any_file
         self._processors = processors
-        self._items = items
         return processors
 
     @contextmanager

@@ -10,12 +10,13 @@ connection differently, so the check must run inside the process that reads or w
 A linked repository has no recorded id and no replay check. Only its own passphrase opens it, and the vault's signed
 descriptors name its archives, so a swap or a replay shows as missing archives.
 
-The guard also advances the encryption counter with the clock, reads a full or read-only repository without a lock,
-frees the space of an archive that did not fit, and rebuilds a damaged cache.
+The guard also advances the encryption counter with the clock, reads without a lock where it cannot get one, frees the
+space of an archive that did not fit, and rebuilds a damaged cache.
 
 Borg has no option for any of this, so the program wraps its methods. It first checks that they all exist.
 """
 
+import fcntl
 import gc
 import os
 import re
@@ -24,14 +25,13 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import Any, NoReturn
 
 ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
 """Names the file with the repository's recorded id. It is not set for a linked repository."""
-RESTORE_VARIABLE = "DRKIT_IS_RESTORE"
-"""Is set if Borg runs for a restore."""
+WRITERS_FILE_VARIABLE = "DRKIT_WRITERS_FILE"
+"""Is set only for a restore, which may bypass the lock. It names the file that this machine's writers keep locked."""
 COMMENT_FD_VARIABLE = "DRKIT_COMMENT_FD"
 """Names an open file with the comment of a new archive. drkit may fill it after Borg has started."""
 
@@ -40,7 +40,8 @@ DESTROY_OPTION = "--force"
 
 FIND_ARCHIVES = "find-archives"
 KEY_SLOTS = "key-slots"
-"""drkit's own commands beside those of Borg; see ``find_archives.py`` and ``key_slots.py``."""
+LOCKS = "locks"
+"""drkit's own commands beside those of Borg; see ``find_archives.py``, ``key_slots.py`` and ``unlocking.py``."""
 
 # The exit statuses of the guard's refusals. Borg 1.4 uses none of them.
 UNSUPPORTED_BORG_STATUS = 67
@@ -52,11 +53,11 @@ NONCES_PER_SECOND = 2**31
 _MAX_CLOCK_NONCE = 2**63
 """The year 2106. A wrong clock must not use up the 64 bits."""
 
+_BYPASS_AFTER_SECONDS = 3
 _MAX_PENDING_ERRORS = 1000
 _UNUSED_OBJECT_ID = bytes([255]) * 32
 _READING_COMMANDS = frozenset({"list", "extract"})
 _APPENDING_COMMANDS = frozenset({"create", "import-tar"})
-_COMMANDS_WITHOUT_LEASE = frozenset({"init", "config", "serve"})
 _NOT_WRITABLE = re.compile(r"No space left on device|Dis[ck] quota exceeded|Read-only file system|Permission denied")
 
 
@@ -70,7 +71,7 @@ def main() -> None:
     # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
     sys.modules["pytest"] = None  # type: ignore[assignment]
     gc.disable()
-    is_own_command = sys.argv[2:3] in ([FIND_ARCHIVES], [KEY_SLOTS])
+    is_own_command = sys.argv[2:3] in ([FIND_ARCHIVES], [KEY_SLOTS], [LOCKS])
     try:
         required_names.require_names(*(required_names.AGENT if is_own_command else required_names.GUARD))
     except required_names.UnsupportedBorg as error:
@@ -84,10 +85,10 @@ def main() -> None:
         Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
 
     if is_own_command:
-        from drkit.borg_internals import find_archives, key_slots  # noqa: PLC0415 - needs the path above
+        from drkit.borg_internals import find_archives, key_slots, unlocking  # noqa: PLC0415 - needs the path above
 
-        answer = find_archives.main if sys.argv[1] == FIND_ARCHIVES else key_slots.main
-        answer(request_fd=int(sys.argv[2]))
+        commands = {FIND_ARCHIVES: find_archives.main, KEY_SLOTS: key_slots.main, LOCKS: unlocking.main}
+        commands[sys.argv[1]](int(sys.argv[2]))
         return
 
     from borg import archive, archiver  # noqa: PLC0415 - drkit imports only the constants
@@ -103,27 +104,17 @@ def install_checks(command: str) -> None:
     """Wrap Borg's methods for one of its commands, such as ``create``."""
     from borg import cache, locking, remote, repository  # noqa: PLC0415 - drkit imports only the constants
 
-    from drkit.borg_internals.lock_lease import install_leases  # noqa: PLC0415 - imports Borg
-
     is_linked = ID_FILE_VARIABLE not in os.environ
-    if is_linked:
-        _create_keys_without_stretching()
-    else:
+    if not is_linked:
         _check_when_opened(repository.Repository)
         _check_when_opened(remote.RemoteRepository)
 
     _check_when_unlocked(cache.SecurityManager, is_linked=is_linked)
     _rebuild_damaged_cache(cache.LocalCache, cache.CacheConfig, (locking.LockError, locking.LockErrorT))
 
-    if command not in _COMMANDS_WITHOUT_LEASE:
-        install_leases(only_appends=command in _APPENDING_COMMANDS, is_restore=RESTORE_VARIABLE in os.environ)
-
-    if command in _READING_COMMANDS | _APPENDING_COMMANDS:
-        _load_key_once(remote.RemoteRepository)
-
     if command in _READING_COMMANDS:
-        _read_without_lock_if_unwritable(repository.Repository)
-        _read_without_lock_if_unwritable(remote.RemoteRepository)
+        _read_without_lock_if_needed(repository.Repository, locking.LockTimeout)
+        _read_without_lock_if_needed(remote.RemoteRepository, locking.LockTimeout)
     elif command in _APPENDING_COMMANDS:
         _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
     elif command in {"delete", "compact"}:
@@ -138,10 +129,8 @@ def _refuse(status: int, reason: str) -> NoReturn:
     sys.exit(status)
 
 
-# Saving time
-
-
 def _read_comment_when_saving(archive_class: Any, comment_fd: int) -> None:
+    """Keep the comment, which lists what is backed up, out of the list of processes."""
     original = archive_class.save
 
     def save(archive: Any, *arguments: Any, **options: Any) -> None:
@@ -150,22 +139,6 @@ def _read_comment_when_saving(archive_class: Any, comment_fd: int) -> None:
         original(archive, *arguments, **options)
 
     archive_class.save = save
-
-
-def _load_key_once(remote_class: Any) -> None:
-    """Save a round trip: Borg first asks whether there is a key, and then for the key."""
-    remote_class.load_key = lru_cache(maxsize=1)(remote_class.load_key)
-
-
-def _create_keys_without_stretching() -> None:
-    """Use one round of PBKDF2 for a new key. A key records its rounds, so any Borg opens it.
-
-    The passphrase of a linked repository has 256 bits, and is itself the vault's passphrase after Borg's usual rounds.
-    A guess at the vault's passphrase therefore costs as much here as it does with the vault's own key.
-    """
-    from borg.crypto import key  # noqa: PLC0415 - drkit imports only the constants
-
-    key.PBKDF2_ITERATIONS = 1
 
 
 # The repository's identity
@@ -243,23 +216,52 @@ def _skip_past_nonces(nonces: Any) -> None:
     nonces.manifest_nonce = max(nonces.manifest_nonce, by_clock)
 
 
-# Full disks and damaged caches
+# Locks, full disks and damaged caches
 
 
-def _read_without_lock_if_unwritable(repository_class: Any) -> None:
-    """Do without the lock: a writer could not get it either, and drkit checks what it reads against checksums."""
+def _read_without_lock_if_needed(repository_class: Any, lock_timeout: type[Exception]) -> None:
+    """Do without the lock on a full or read-only disk, and in a restore also if another process keeps it.
+
+    Borg authenticates all that it reads, so a concurrent writer can cause an error, but no wrong data. The lock is
+    still tried first: beside a commit or a compaction, a reader without it would write a second index.
+    """
     original = repository_class.open
 
     def open_repository(repository: Any, *arguments: Any, **options: Any) -> Any:
-        try:
-            return original(repository, *arguments, **options)
-        except Exception as error:
-            if not _is_unwritable(error):
-                raise
+        writers_file = os.environ.get(WRITERS_FILE_VARIABLE)
+        # A writer of this machine may only be waiting for a stale lock. It then gives up after its own lock_wait.
+        deadline = time.monotonic() + 2 * options["lock_wait"]
+        if writers_file:
+            options["lock_wait"] = min(options["lock_wait"], _BYPASS_AFTER_SECONDS)
 
+        while True:
+            try:
+                return original(repository, *arguments, **options)
+            except lock_timeout:
+                if not writers_file:
+                    raise
+                if not _has_local_writer(Path(writers_file)):
+                    break
+                if time.monotonic() > deadline:
+                    raise
+            except Exception as error:
+                if not _is_unwritable(error):
+                    raise
+                break
+
+        repository.do_lock = False  # a local repository reads this later, not the argument
         return original(repository, *arguments, **{**options, "lock": False})
 
     repository_class.open = open_repository
+
+
+def _has_local_writer(writers_file: Path) -> bool:
+    with suppress(FileNotFoundError), writers_file.open("r+b") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 def _free_space_after_failure(remote_class: Any, not_found: type[Exception]) -> None:

@@ -20,17 +20,17 @@ def main(request_fd: int) -> None:
     answer_requests(request_fd, _answer)
 
 
-def _answer(session: reading.SharedSession, request: Request) -> Answer:
+def _answer(request: Request) -> Answer:
     if "text" in request:
-        _replace(session, request["url"], request["text"], request["expected"])
+        _replace(request["url"], request["text"], request["expected"])
 
     # This reads the file again. Without a lock, Borg ignores that it was not allowed to write.
-    with session.open_without_key(request["url"]) as (repository, repository_id):
-        return {"id": repository_id, "text": _read(repository)}
+    with reading.connect(request["url"], lock=False) as repository:
+        return {"id": str(repository.id_str), "text": _read(repository)}
 
 
-def _replace(session: reading.SharedSession, url: str, text: str, expected: str) -> None:
-    with session.open_without_key(url) as (repository, _):
+def _replace(url: str, text: str, expected: str) -> None:
+    with reading.connect(url, lock=False) as repository:
         if _read(repository) == expected:
             repository.save_key(text.encode())
 

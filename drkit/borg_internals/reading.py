@@ -9,22 +9,19 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, cast
 
 from borg import archive, remote
-from borg.helpers import Error, Location, Manifest
-from borg.locking import LockFailed, LockTimeout
+from borg.helpers import Location, Manifest
+from borg.locking import LockFailed
 from borg.logger import setup_logging
 from borg.repository import Repository
 
-from drkit.borg_internals.batching import BatchingRepository
 from drkit.borg_internals.items import Item
-from drkit.borg_internals.lock_lease import Phase, phase_of
 
 MANIFEST_ID = bytes(32)
-_COMPACTION_POLL_SECONDS = 10
 
 
 def set_up_borg() -> None:
@@ -50,138 +47,16 @@ def replace_ssh(connect: Callable[[], object]) -> None:
 
 
 @contextmanager
-def open_without_lock(url: str, lock_wait: int) -> Iterator[BorgRepository]:
-    """Open the last commit of a repository. Borg takes the passphrase and the SSH command from the environment.
-
-    This waits for a running compaction. Borg would take its outdated index for a crash, and write another one.
-    """
-    is_lock_free = False
-    while True:
-        with _connect(url, lock_wait, lock=False) as objects:
-            if is_lock_free or not _may_be_compacting(objects):
-                yield BorgRepository(objects)
-                return
-
-        # Only the lock tells a running compaction from one that was killed.
-        try:
-            wait_for_writers(url, lock_wait)
-        except LockTimeout:
-            continue
-        except LockFailed:
-            pass  # the disk is full or read-only
-        is_lock_free = True
-
-
-def _may_be_compacting(objects: Any) -> bool:
-    with suppress(Error):  # a damaged counter must not stop a restore
-        return phase_of(objects.get_free_nonce()) is Phase.COMPACTING
-    return False
+def open_without_lock(url: str) -> Iterator[BorgRepository]:
+    """Open the last commit of a repository. Borg takes the passphrase and the SSH command from the environment."""
+    with connect(url, lock=False) as objects:
+        yield BorgRepository(objects)
 
 
 def wait_for_writers(url: str, lock_wait: int) -> None:
     """Take a reader's lock and release it again. Borg raises an error if that takes over ``lock_wait`` seconds."""
-    with _connect(url, lock_wait, lock=True):
+    with suppress(LockFailed), connect(url, lock=True, lock_wait=lock_wait):  # a read-only disk has no writers
         pass
-
-
-class SharedSession:
-    """Opens repositories of one account in turn, without locks. One ``borg serve`` does, because its start is slow."""
-
-    def __init__(self) -> None:
-        self._remote: Any = None
-        self._heads: dict[str, _Head] = {}
-
-    def read_ahead(self, urls: Sequence[str]) -> None:
-        """Fetch what ``open`` needs of remote repositories, in one round trip each instead of five.
-
-        Their archives can then be looked up, but not opened. After an error, call ``close``.
-        """
-        requested = []
-        for url in urls:
-            location = Location(url)
-            if location.proto != "ssh":
-                continue
-            if self._remote is None:
-                self._remote = _connect(url, lock_wait=1, lock=False)
-
-            session: BatchingRepository = self._remote
-            await_id = session.request("open", path=location.path, lock=False)
-            await_counter = session.request("get_free_nonce")
-            await_key = session.request("load_key")
-            repository_id = await_id()
-
-            # Reading an object must wait for the counter. So that request travels with those for the next repository.
-            if phase_of(await_counter()) is not Phase.COMPACTING:
-                requested.append((url, repository_id, await_key(), session.request("get", id=MANIFEST_ID)))
-
-        for url, repository_id, key, await_manifest in requested:
-            self._heads[url] = _Head(url, repository_id, key, await_manifest())
-
-    @contextmanager
-    def open(self, url: str) -> Iterator[BorgRepository]:
-        """Open the last commit of a repository. After an error, call ``close`` before the next one.
-
-        Do not use the result's ``id``, which may be that of the session's first repository.
-        """
-        if url in self._heads:
-            yield BorgRepository(self._heads.pop(url))
-            return
-
-        location = Location(url)
-        if location.proto != "ssh":
-            with open_without_lock(url, lock_wait=1) as repository:
-                yield repository
-            return
-
-        if self._remote is None:
-            self._remote = _connect(url, lock_wait=1, lock=False)
-        else:
-            self._remote.open(path=location.path, lock=False)
-
-        if _may_be_compacting(self._remote):
-            with open_without_lock(url, lock_wait=_COMPACTION_POLL_SECONDS) as repository:
-                yield repository
-            return
-
-        yield BorgRepository(self._remote)
-
-    @contextmanager
-    def open_without_key(self, url: str) -> Iterator[tuple[Any, str]]:
-        """Yield Borg's object for a repository, and its id in hex."""
-        location = Location(url)
-        if location.proto != "ssh":
-            with _connect(url, lock_wait=1, lock=False) as objects:
-                yield objects, str(objects.id_str)
-            return
-
-        if self._remote is None:
-            self._remote = _connect(url, lock_wait=1, lock=False)
-            yield self._remote, str(self._remote.id_str)
-        else:
-            yield self._remote, bytes(self._remote.open(path=location.path, lock=False)).hex()
-
-    def close(self) -> None:
-        """End the session. The next ``open`` starts a new one."""
-        if self._remote is not None:
-            self._remote.close()
-            self._remote = None
-
-
-class _Head:
-    """The key and the manifest of a repository, as it stores them. Borg opens this in the repository's place."""
-
-    def __init__(self, url: str, repository_id: bytes, key: bytes, manifest: bytes) -> None:
-        self.id = repository_id
-        self.id_str = repository_id.hex()
-        self._location = Location(url)
-        self._key = key
-        self._objects = {MANIFEST_ID: manifest}
-
-    def load_key(self) -> bytes:
-        return self._key
-
-    def get(self, object_id: bytes) -> bytes:
-        return self._objects[object_id]
 
 
 class BorgRepository:
@@ -275,12 +150,13 @@ class BorgArchive:
         self._archive.restore_attrs(item.path, item, fd=handle)
 
 
-def _connect(url: str, lock_wait: int, *, lock: bool) -> Any:
+def connect(url: str, *, lock: bool, exclusive: bool = False, lock_wait: int = 1) -> Any:
+    """Return Borg's object for a repository, without its key. It is open inside a ``with`` block."""
     location = Location(url)
-    options: dict[str, Any] = {"lock_wait": lock_wait, "lock": lock}
+    options: dict[str, Any] = {"lock_wait": lock_wait, "lock": lock, "exclusive": exclusive}
     if location.proto != "ssh":
         return Repository(location.path, **options)
-    return BatchingRepository(location, **options, args=_NoOptions(debug_topics=[]))
+    return remote.RemoteRepository(location, **options, args=_NoOptions(debug_topics=[]))
 
 
 class _NoOptions(Namespace):

@@ -23,22 +23,15 @@ class Names(NamedTuple):
     patches: tuple[str, ...] = ()
 
 
-_PATCHED_BY_LEASE = ("close", "commit", "commit_nonce_reservation", "delete", "preload", "put", "save_key")
-
 GUARD = (
     Names("borg.archive:Archive", patches=("save",)),
     Names("borg.archiver", uses=("main",)),
     Names("borg.cache:CacheConfig", uses=("close", "load"), patches=("exists",)),
     Names("borg.cache:LocalCache", uses=("cache_config", "create", "path"), patches=("open",)),
     Names("borg.cache:SecurityManager", uses=("repository",), patches=("assert_secure", "assert_no_manifest_replay")),
-    Names("borg.crypto.key", patches=("PBKDF2_ITERATIONS",)),
     Names("borg.crypto.key:RepoKey", uses=("logically_encrypted", "nonce_manager", "repository_id")),
     Names("borg.crypto.nonces:NonceManager", patches=("manifest_nonce",)),
-    Names("borg.locking", uses=("LockError", "LockErrorT", "LockTimeout", "NotMyLock")),
-    Names("borg.remote:RemoteRepository", uses=("async_response", "call"), patches=("call_many", "check", "load_key")),
-    Names("borg.remote:RemoteRepository", uses=("break_lock",), patches=("get_free_nonce", *_PATCHED_BY_LEASE)),
-    Names("borg.repository:Repository", uses=("break_lock", "get_free_nonce"), patches=_PATCHED_BY_LEASE),
-    Names("borg.repository:Repository", patches=("do_lock", "lock")),
+    Names("borg.locking", uses=("LockError", "LockErrorT", "LockTimeout")),
     Names(
         "borg.remote:RemoteRepository",
         uses=("close", "delete", "id_str", "rollback"),
@@ -48,7 +41,7 @@ GUARD = (
     Names(
         "borg.repository:Repository",
         uses=("ObjectNotFound", "close", "id_str"),
-        patches=("__enter__", "additional_free_space", "check_free_space", "open"),
+        patches=("__enter__", "additional_free_space", "check_free_space", "do_lock", "open"),
     ),
 )
 """For each command of Borg that drkit runs, on this machine or in the agent."""
@@ -69,11 +62,9 @@ AGENT = (
     Names("borg.helpers:Location", uses=("path", "proto")),
     Names("borg.helpers:Manifest", uses=("archives", "load")),
     Names("borg.helpers:Manifest.Operation", uses=("READ",)),
-    Names("borg.helpers.datastruct:EfficientCollectionQueue", uses=("push_back",)),
     Names("borg.helpers.fs", uses=("dir_is_cachedir",)),
     Names("borg.helpers.manifest:ArchiveInfo", uses=("id",)),
     Names("borg.helpers.manifest:Archives", uses=("get",)),
-    Names("borg.helpers.msgpack", uses=("packb",)),
     Names("borg.item:ArchiveItem", uses=("items",)),
     Names("borg.item:ChunkListEntry", uses=("id", "size")),
     Names("borg.item:Item", uses=("get", "path", "mode", "uid", "gid", "mtime", "chunks", "source", "rdev")),
@@ -83,33 +74,26 @@ AGENT = (
     Names("borg.logger", uses=("setup_logging",)),
     Names("borg.patterns", uses=("parse_pattern",)),
     Names("borg.patterns:ShellPattern", uses=("match",)),
-    Names("borg.remote", uses=("ARGS", "MSG", "MSGID"), patches=("Popen",)),
-    Names("borg.remote:RemoteRepository", uses=("close", "open", "save_key")),
-    Names("borg.remote:RemoteRepository", uses=("get", "get_free_nonce", "get_many", "id_str", "list", "load_key")),
-    Names("borg.remote:RemoteRepository", uses=("async_responses", "preload_ids", "stdin_fd", "stdout_fd")),
-    Names("borg.remote:RemoteRepository", patches=("__enter__", "async_response", "preload", "put")),
-    Names("borg.remote:RemoteRepository", patches=("chunkid_to_msgids", "ignore_responses", "msgid", "to_send")),
+    Names("borg.remote", patches=("Popen",)),
+    Names("borg.remote:RemoteRepository", uses=("break_lock", "save_key")),
+    Names("borg.remote:RemoteRepository", uses=("get", "get_many", "id_str", "list", "load_key")),
     Names("borg.remote:RemoteRepository.RPCError", uses=("exception_class", "exception_full", "get_message")),
-    Names("borg.repository:Repository", uses=("get", "get_free_nonce", "get_many", "id_str", "list", "load_key")),
+    Names("borg.repository:Repository", uses=("break_lock", "get", "get_many", "id_str", "list", "load_key")),
 )
-"""For each task of the volume agent, and for ``find_archives.py`` and ``key_slots.py``."""
+"""For each task of the volume agent, and for the guard's own commands."""
 
 AGENT_BACKUP = (
-    Names("borg.archive:Archive", uses=("add_item", "id", "items_buffer", "stats")),
-    Names("borg.archive:ChunkBuffer", uses=("buffer", "flush", "is_full", "packer")),
-    Names("borg.archive:FilesystemObjectProcessors", uses=("cache", "stats"), patches=("add_item", "chunker", "cwd")),
+    Names("borg.archive:Archive", uses=("id", "stats")),
+    Names("borg.archive:FilesystemObjectProcessors", uses=("add_item", "stats"), patches=("chunker", "cwd")),
     Names("borg.archive:FilesystemObjectProcessors", patches=("process_file",)),
-    Names("borg.archive:Statistics", uses=("osize", "usize"), patches=("nfiles",)),
-    Names("borg.archiver", patches=("FilesystemObjectProcessors", "RemoteRepository")),
+    Names("borg.archive:Statistics", uses=("osize", "usize")),
+    Names("borg.archiver", patches=("FilesystemObjectProcessors",)),
     Names("borg.archiver:Archiver", uses=("parse_args", "run"), patches=("print_file_status",)),
-    Names("borg.cache:LocalCache", uses=("chunk_incref", "chunks", "path"), patches=("cache_mode",)),
+    Names("borg.cache:LocalCache", patches=("cache_mode",)),
     Names("borg.chunker", uses=("get_chunker",)),
     Names("borg.chunker:Chunker", uses=("chunkify",)),
     Names("borg.chunker:ChunkerFixed", uses=("chunkify",)),
     Names("borg.helpers", uses=("Error", "sig_int")),
-    Names("borg.helpers.msgpack", uses=("UnpackException", "Unpacker", "packb")),
-    Names("borg.helpers.msgpack:Packer", uses=("pack",)),
-    Names("borg.item:Item", uses=("as_dict", "chunks", "size")),
 )
 """For the agent's ``borg create``, in addition to both other groups."""
 

@@ -24,7 +24,7 @@ _COMMAND_GROUPS = {
     "Look into backups": "points find extract",
     "Recover": "runbook adopt teardown",
     "Prepare for failures": "rehearse rehearsals drill audit harden",
-    "Keep running": "schedule web notify metrics copy prune accept",
+    "Keep running": "schedule web notify metrics copy prune unlock accept",
     "Set up and troubleshoot": "check keys kubernetes support-bundle",
 }
 """The headings of ``drkit --help``, in order, and the commands under each."""

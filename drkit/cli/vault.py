@@ -1,4 +1,4 @@
-"""Vault maintenance: ``drkit prune`` and ``drkit accept``."""
+"""Vault maintenance: ``drkit prune``, ``drkit unlock`` and ``drkit accept``."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drkit.cli.common import (
+    PARTIAL_FAILURE,
     ConfigOption,
     ConfirmOption,
     JsonOption,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     app.command("prune", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(prune_vaults)
+    app.command("unlock", epilog=exit_codes_help(3, 10, 11))(unlock_vaults)
     app.command("accept", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16))(accept_loss)
 
 
@@ -82,6 +84,37 @@ def _print_space(report: PruneReport) -> None:
         has_removed = any(report.vaults[name].removed for name in storage.vaults)
         if has_removed and storage.after.free <= storage.before.free:
             print_line("  it has no more room than before; any snapshots keep removed data until they expire")
+
+
+@handle_errors
+def unlock_vaults(confirm: ConfirmOption = "", config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Remove the locks that dead processes have left in the vaults.
+
+    Shows the holders first, and covers the repositories of volumes too. A lock stays if a machine loses power during a
+    backup. Make sure that no other machine, and no Borg of your own, is using the vaults. A restore needs no unlocking.
+    """
+    from drkit.backup.unlock import unlock
+    from drkit.vault.borg_command import Purpose
+    from drkit.vault.site import open_site
+
+    forward_command(config_file, configured_release)  # only the chart's pod sees whether its jobs are running
+
+    site = open_site(config_file, purpose=Purpose.RESTORE)  # lists the volumes although the vault is locked
+    with reporter() as progress:
+        report = unlock(site, confirm_by_name(site, confirm), progress)
+
+    if as_json:
+        show_json(report)
+    else:
+        for lock in report.removed:
+            print_line(printable(f"{lock.subject}: removed the lock of {lock.holder}"))
+        for failure in report.failures:
+            print_line(printable(f"{failure.subject}: not examined: {failure.message}"))
+        if not report.removed:
+            print_line("found no lock")
+
+    if report.failures:
+        raise typer.Exit(PARTIAL_FAILURE)
 
 
 @handle_errors

@@ -18,6 +18,7 @@ import hashlib
 import json
 import logging
 import os
+import posixpath
 import shlex
 import shutil
 import socket
@@ -49,7 +50,14 @@ from drkit.vault.base import Archive, ArchiveInput, ConfiguredVaults, StoredArch
 from drkit.vault.borg_command import Purpose, Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
 from drkit.vault.borg_extract import Extraction, ResumableRead
-from drkit.vault.local_state import borg_cache_dir, missing_repository_error, record_size, repository_id_file
+from drkit.vault.local_state import (
+    borg_cache_dir,
+    forget_interrupted_writer,
+    interrupted_writer,
+    missing_repository_error,
+    record_size,
+    repository_id_file,
+)
 from drkit.vault.ssh_commands import SSH_FAILED
 from drkit.vault.ssh_multiplexer import SshSession, shared_connection
 
@@ -69,6 +77,7 @@ _OUTAGE_SECONDS = 15.0
 """How long an unreachable vault is retried. This is short, because a restore may have another vault or a copy."""
 
 _LOGIN_SECONDS = 60.0
+_COMPRESSION = "zstd,1"
 
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
@@ -142,7 +151,6 @@ class BorgVault:
             base=state.state_dir() / "borg",
             cache=borg_cache_dir(self.identity),
             id_file=repository_id_file(self.identity),
-            key_file=repository.key_file,
         )
         self._writers = borg_locks.SharedFlag(self.paths.cache / "writers.lock")
         """Raised around each write, so that idle readers on this machine give way."""
@@ -175,6 +183,11 @@ class BorgVault:
         return f"vault {self.name} ({self.repository.url})"
 
     @property
+    def parent_url(self) -> str:
+        """The directory that has the repository. All linked repositories of a vault have the same one."""
+        return posixpath.dirname(self.repository.url)
+
+    @property
     def is_recorded(self) -> bool:
         """Whether this machine has opened a repository at the vault's address, and so accepts no other."""
         return self.paths.id_file is not None and self.paths.id_file.exists()
@@ -194,7 +207,7 @@ class BorgVault:
         descriptors name its archives, so a replaced repository shows as missing archives.
         """
         url = f"{volume_repositories_url(self.repository.url)}/{name}"
-        repository = replace(self.repository, url=url, key_file=None)
+        repository = replace(self.repository, url=url)
 
         # The vault's own passphrase comes first, because a new repository must follow that one.
         other = next((passphrase for passphrase in self._passphrases if passphrase != self.passphrase), "")
@@ -279,7 +292,7 @@ class BorgVault:
         """Return for each archive why it cannot be opened, or None if it can. This takes one call of Borg, and no lock.
 
         Args:
-            wanted: each archive after its linked repository, which must be reached with the same login as this one.
+            wanted: each archive after its linked repository, which must be in the same directory as this one.
 
         Raises:
             DrkitError: the storage cannot be reached.
@@ -289,7 +302,8 @@ class BorgVault:
             for linked, archive in wanted
         ]
 
-        answers = self._ask_guard(guard.FIND_ARCHIVES, requests)
+        with borg_locks.reading_without_lock(self.parent_url):
+            answers = self._ask_guard(guard.FIND_ARCHIVES, requests)
 
         problems: list[errors.DrkitError | None] = []
         for (linked, archive), answer in zip(wanted, answers, strict=True):
@@ -375,6 +389,8 @@ class BorgVault:
                 )
             raise error
 
+        forget_interrupted_writer(self)
+
         document = json.loads(stdout)
         record_size(self.identity, int(document["cache"]["stats"]["unique_csize"]))
 
@@ -424,8 +440,8 @@ class BorgVault:
         start = partial(self._start_extraction, name, path)
         return ResumableRead(start, self._writers, lock_wait=self.repository.lock_wait, policy=self._backoff_for)
 
-    def _start_extraction(self, name: str, path: str) -> Extraction:
-        borg, stderr = self._start(borg_command.extract(self.repository, name, path))
+    def _start_extraction(self, name: str, path: str, *, needs_lock: bool) -> Extraction:
+        borg, stderr = self._start(borg_command.extract(self.repository, name, path), needs_lock=needs_lock)
         return Extraction(borg, stderr, vault=self.name, lock_wait=self.repository.lock_wait, error_for=self.error_for)
 
     # Maintenance and keys
@@ -451,7 +467,11 @@ class BorgVault:
                 self._write(borg_command.delete(self.repository, remaining))
 
     def compact(self) -> int | None:
-        result = self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
+        is_linked = self.paths.id_file is None
+        with borg_locks.compacting(self.parent_url) if is_linked else nullcontext():
+            result = self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
+
+        forget_interrupted_writer(self)
         return borg_command.parse_freed_bytes(result.stderr)
 
     def destroy(self) -> None:
@@ -559,14 +579,52 @@ class BorgVault:
         finally:
             os.close(pipe)
 
+    # Borg's lock
+
+    def probe_locks(self, repositories: Sequence[BorgVault]) -> list[bool | errors.DrkitError]:
+        """Return whether each repository that this login reaches is locked, or its error. This takes one call.
+
+        Raises:
+            DrkitError: the storage cannot be reached.
+        """
+        requests = [{"url": other.repository.location, "remove": False} for other in repositories]
+        answers = self._ask_guard(guard.LOCKS, requests)
+
+        return [
+            other.error_for(answer["status"], answer["error"]) if "error" in answer else bool(answer["is_locked"])
+            for other, answer in zip(repositories, answers, strict=True)
+        ]
+
+    def remove_lock(self) -> None:
+        """Remove the lock, as ``borg break-lock`` does. If its holder still runs, the repository can be damaged."""
+        (answer,) = self._ask_guard(guard.LOCKS, [{"url": self.repository.location, "remove": True}])
+        if "error" in answer:
+            raise self.error_for(answer["status"], answer["error"])
+
+        forget_interrupted_writer(self)
+
+    def describe_lock_holder(self) -> str:
+        """Return who holds the lock and since when, as far as this machine can know that."""
+        if holders := borg_locks.read_holders(self.repository.url):
+            return " and ".join(map(str, holders))
+        if writer := interrupted_writer(self):
+            return f"another process, probably the interrupted {writer}"
+        return "another process, whose name the storage does not reveal"
+
     # Running Borg
 
     @contextmanager
-    def _environment(self, delay: SshDelay | None = None) -> Iterator[tuple[dict[str, str], list[int]]]:
-        """Yield Borg's environment and the file descriptors that it inherits: the passphrase and locks."""
+    def _environment(
+        self, delay: SshDelay | None = None, *, needs_lock: bool = False
+    ) -> Iterator[tuple[dict[str, str], list[int]]]:
+        """Yield Borg's environment and the file descriptors that it inherits: the passphrase and locks.
+
+        Args:
+            needs_lock: whether even the read of a restore must not bypass Borg's lock.
+        """
         inherited = process.clean_environment() | borg_locks.host_environment()
-        if self.repository.purpose is Purpose.RESTORE:
-            inherited[guard.RESTORE_VARIABLE] = "yes"
+        if self.repository.purpose is Purpose.RESTORE and not needs_lock:
+            inherited[guard.WRITERS_FILE_VARIABLE] = str(self._writers.path)
 
         passphrase_fd = _secret_pipe(self.passphrase)
         try:
@@ -585,10 +643,12 @@ class BorgVault:
         stdin: int = subprocess.DEVNULL,
         delay: SshDelay | None = None,
         comment: IO[bytes] | None = None,
+        *,
+        needs_lock: bool = False,
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
         """Start Borg without waiting for it, and return the process and the reader of its log."""
         try:
-            with self._environment(delay) as (env, fds):
+            with self._environment(delay, needs_lock=needs_lock) as (env, fds):
                 if comment is not None:
                     env[guard.COMMENT_FD_VARIABLE] = str(comment.fileno())
                     fds.append(comment.fileno())
@@ -686,6 +746,8 @@ class BorgVault:
 
         if isinstance(error, errors.HostKeyError):
             return host_keys.host_key_error(self.name, url, self.repository.ssh)
+        if isinstance(error, errors.VaultLocked) and status in borg_command.LOCKED_STATUSES:
+            return errors.VaultLocked(f"{self._label} is locked by {self.describe_lock_holder()}", error.hint)
         return error
 
 
@@ -761,9 +823,8 @@ def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repo
         url=vault.url,
         ssh=ssh,
         remote_path=vault.remote_path,
-        compression=vault.compression,
+        compression=_COMPRESSION,
         lock_wait=vault.lock_wait,
-        key_file=vault.key_file,
     )
 
 

@@ -34,6 +34,7 @@ MAX_ARCHIVES_PER_CALL = 400
 
 WARNING_STATUSES = range(100, 128)
 GENERIC_ERROR_STATUS = 2
+LOCKED_STATUSES = frozenset({70, 71, 73})
 DAMAGE_HINT = "copy the vault to a safe place, then: drkit runbook verification-failed"
 UNSUPPORTED_BORG_HINT = "install the version of borgbackup that drkit's requirements.lock names, or upgrade drkit"
 
@@ -81,7 +82,6 @@ class Repository:
         remote_path: the name of Borg's program on the vault's machine; None for ``borg``.
         compression: as for Borg's option, such as ``zstd,3``.
         lock_wait: the seconds for which Borg waits for the repository's lock.
-        key_file: the Borg key, if the repository does not hold it.
     """
 
     url: str
@@ -89,7 +89,6 @@ class Repository:
     remote_path: str | None
     compression: str
     lock_wait: float
-    key_file: Path | None = None
     purpose: Purpose = Purpose.ROUTINE
 
     @property
@@ -218,13 +217,12 @@ def _archive(repository: Repository, name: str) -> str:
 
 @dataclass(frozen=True)
 class BorgPaths:
-    """Borg's local base directory, and the cache, recorded id and optional key file of one repository."""
+    """Borg's local base directory, and the cache and recorded id of one repository."""
 
     base: Path
     cache: Path
     id_file: Path | None
     """Where the guard records the repository's id. None for a volume's linked repository, whose id is not recorded."""
-    key_file: Path | None = None
     temporary_security: Path | None = None
     """Replaces the usual ``security`` directory, for example to open a vault that Borg refuses as rolled back."""
 
@@ -264,8 +262,6 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
         "BORG_RSH": shell,
     }
 
-    if paths.key_file is not None:
-        variables["BORG_KEY_FILE"] = str(paths.key_file)
     if paths.id_file is not None:
         variables[guard.ID_FILE_VARIABLE] = str(paths.id_file)
 
@@ -372,13 +368,13 @@ _RULES = (
     _Rule(
         errors.VaultLocked,
         "is locked by another process",
-        "wait for it, or raise lock_wait; if you are sure that the process is dead: drkit runbook vault-does-not-open",
-        statuses=frozenset({70, 71, 73}),
+        "restores still work; wait for that process, or if you are sure that it is dead: drkit unlock",
+        statuses=LOCKED_STATUSES,
     ),
     _Rule(
         errors.VaultLocked,
-        "was taken over by another process while this one stood still",
-        "run it again",
+        "was unlocked while this process used it",
+        "check the backups: drkit verify",
         statuses=frozenset({74, 75}),
     ),
     _Rule(

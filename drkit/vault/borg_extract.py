@@ -2,7 +2,7 @@
 
 Borg keeps writers out of a repository until all of its output was consumed. So a read whose consumer stands still gives
 way to a writer: its Borg is stopped, and another one continues later. A lost connection is bridged in the same way.
-So is a compaction that moves the data of a read which has no lock (``drkit.borg_internals.lock_lease``).
+So is a compaction that moves the data of a restore, which may read without the lock.
 """
 
 from __future__ import annotations
@@ -104,21 +104,21 @@ class ResumableRead:
     Borg cannot start in the middle of a file, so what was already delivered is read again and dropped.
 
     Args:
-        start: starts Borg at the beginning of the file.
+        start: starts Borg at the beginning of the file. Its argument ``needs_lock`` forbids bypassing the lock.
         writers: is raised while a drkit process on this machine writes to the repository, or waits for its lock.
         lock_wait: seconds after which a waiting writer fails.
         policy: the errors after which the read continues.
     """
 
     def __init__(
-        self, start: Callable[[], Extraction], writers: SharedFlag, *, lock_wait: float, policy: Policy
+        self, start: Callable[..., Extraction], writers: SharedFlag, *, lock_wait: float, policy: Policy
     ) -> None:
         self._start = start
         self._writers = writers
         self._lock_wait = lock_wait
         self._policy = policy
 
-        self._extraction: Extraction | None = start()
+        self._extraction: Extraction | None = start(needs_lock=False)
         """None after Borg was stopped for a writer or has failed. The next ``read`` then resumes."""
         self._delivered = 0
         self._missed_segments: set[str] = set()
@@ -162,7 +162,8 @@ class ResumableRead:
         if self._closed.is_set():
             raise errors.DrkitError("the archive was closed while it was being read")
 
-        extraction = self._start()
+        # A missing file shows that the lock's holder is alive, and may still be compacting.
+        extraction = self._start(needs_lock=bool(self._missed_segments))
         self._extraction = extraction
 
         remaining = self._delivered

@@ -11,14 +11,17 @@ does not know how far other machines had counted. A value that is used twice rev
 
 from __future__ import annotations
 
+import os
 import shutil
+import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 
 from drkit.borg_internals.guard import NONCES_PER_SECOND
 from drkit.common import state
+from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoRepository, VaultLocked
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
@@ -145,8 +148,43 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
     def report_wait(holder: str) -> None:
         reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}")
 
-    with state.exclusive_lock(_lock_name(vault), purpose, wait, locked_error, report_wait):
+    lock = state.exclusive_lock(_lock_name(vault), purpose, wait, locked_error, report_wait)
+    with lock, _recorded_as_writer(vault, purpose):
         yield
+
+
+@contextmanager
+def _recorded_as_writer(vault: Vault, purpose: str) -> Iterator[None]:
+    """Keep a record during the block. One that exists already is that of a process that was killed or lost power."""
+    interrupted = _interrupted_writer_file(vault)
+    running = interrupted.with_suffix(".running")
+    with suppress(FileNotFoundError):
+        running.replace(interrupted)
+
+    since = format_timestamp(datetime.now(UTC))
+    with suppress(OSError):  # only shown, so a full disk must not stop the work
+        state.write_durably(running, f"{purpose} (process {os.getpid()} on {socket.gethostname()}, since {since})")
+
+    try:
+        yield
+    finally:
+        running.unlink(missing_ok=True)
+
+
+def interrupted_writer(vault: Vault) -> str:
+    """Describe the last process that has died inside ``acquire_vault_lock``, or return an empty string."""
+    with suppress(OSError, ValueError):
+        return _interrupted_writer_file(vault).read_text(encoding="utf-8")
+    return ""
+
+
+def forget_interrupted_writer(vault: Vault) -> None:
+    """Remove that description, once Borg's lock has been free."""
+    _interrupted_writer_file(vault).unlink(missing_ok=True)
+
+
+def _interrupted_writer_file(vault: Vault) -> Path:
+    return state.state_dir() / "locks" / f"{_lock_name(vault)}.interrupted"
 
 
 def is_vault_locked(vault: Vault) -> bool:

@@ -195,14 +195,14 @@ def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tu
     return config, file
 
 
-def learn_identity(config: Config) -> None:
+def learn_identity(config: Config, purpose: Purpose = Purpose.ROUTINE) -> None:
     """Without ``cluster.uid``, record which cluster the backups come from. They are read only once for that."""
     cluster = config.cluster
     if cluster.uid or not cluster.is_configured or identity_record(cluster).read().has_read_backups:
         return
 
     try:
-        uid = _read_cluster_uid(config)
+        uid = _read_cluster_uid(config, purpose)
     except DrkitError as error:
         process.check_interrupt()
         _log.info("cannot read which cluster the backups come from: %s", error.message)
@@ -211,12 +211,12 @@ def learn_identity(config: Config) -> None:
     update_identity(cluster, uid=uid or expected_uid(cluster), has_read_backups=True)
 
 
-def _read_cluster_uid(config: Config) -> str:
+def _read_cluster_uid(config: Config, purpose: Purpose) -> str:
     verifier = load_verifier(config)
     if not verifier.keys:  # the first backup creates the signing key
         return ""
 
-    vaults = open_vaults(config)
+    vaults = open_vaults(config, purpose=purpose)
     for vault in vaults.values():
         vault.outage_seconds = 0  # the command itself reports an outage
 
@@ -250,7 +250,8 @@ def open_site(
         uses_records: whether to refuse a ``cluster.name`` that another setup on this machine owns, because the two
             would mix their records. A restore is never refused for that.
         claim_name: whether to also become the owner of the name.
-        purpose: which of the reserved connections to the vaults' hosts the command may use.
+        purpose: which of the reserved connections to the vaults' hosts the command may use. With ``RESTORE``, no lock
+            of another machine keeps it from reading.
     """
     started = time.monotonic()
     file = find_config(config_file)
@@ -258,7 +259,7 @@ def open_site(
         config, _ = read_own_config(file, claim_name=claim_name)
     else:
         config = load_config(file)
-        learn_identity(config)
+        learn_identity(config, purpose)
 
     if lock_wait is not None:
         capped = {

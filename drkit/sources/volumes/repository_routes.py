@@ -50,11 +50,8 @@ _RELAYED_METHODS = (
     b"delete",
     b"commit",
     b"rollback",
-    b"break_lock",
 )
-"""What ``borg create`` and ``borg extract`` call. Not among them: replacing the key, and destroying the repository.
-
-A backup breaks a lock whose lease has expired. A hostile node gains nothing by that: it can also write without a lock.
+"""What ``borg create`` and ``borg extract`` call. A node cannot replace the key, break a lock or destroy the data.
 
 In append-only mode, ``delete`` only marks an object as deleted, and its data stays.
 """
@@ -85,7 +82,11 @@ class Route:
             lock_wait=settings.lock_wait,
         )
 
-        with self._ssh_session() as ssh, borg_locks.ownership_locks(self.repository.paths.cache, settings.url):
+        with (
+            borg_locks.reading_without_lock(self.repository.parent_url),
+            self._ssh_session() as ssh,
+            borg_locks.ownership_locks(self.repository.paths.cache, settings.url),
+        ):
             self._ssh_command = ssh.command
             yield self._complete(access)
 

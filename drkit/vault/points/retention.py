@@ -32,11 +32,9 @@ _MAX_PARTIAL_BACKUPS = 5
 _END_OF_TIME = datetime.max.replace(tzinfo=UTC)
 
 _PERIOD_FORMATS = {
-    "hourly": "%Y-%m-%d %H",
     "daily": "%Y-%m-%d",
     "weekly": "%G-%V",
     "monthly": "%Y-%m",
-    "yearly": "%Y",
 }
 """For each period of ``RetentionPolicy``, a format that gives the same text for all times in one period."""
 

@@ -1,15 +1,10 @@
-"""The lock of a machine that falls silent. Its Borg is frozen, so the lock and the connection stay, and it can wake up.
-
-The leases are shortened. No test needs a process to be fast: a short expiry applies only while the holder is frozen.
-"""
+"""The lock of a machine that falls silent. Its Borg is frozen, so the lock and the connection stay."""
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -17,32 +12,18 @@ from pathlib import Path
 
 import pytest
 
-from drkit.borg_internals.lock_lease import Phase, phase_of
 from drkit.common import process
 from drkit.common.errors import VaultLocked
+from drkit.common.progress import PlainReporter
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Purpose
+from drkit.vault.local_state import acquire_vault_lock
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.streams import read
-from tests.support.vault.repositories import PASSPHRASE, local_repository, remote_repository
+from tests.support.vault.repositories import PASSPHRASE, remote_repository
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
-
-_GUARD = """import sys
-sys.modules["pytest"] = None
-from drkit.borg_internals import guard, lock_lease
-vars(lock_lease).update({seconds})
-guard.main()
-"""
-
-
-@contextmanager
-def lease_times(**seconds: float) -> Iterator[None]:
-    """Change constants of the lease for each Borg that starts during the block."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("drkit.vault.borg.BORG", (sys.executable, "-c", _GUARD.format(seconds=seconds), "borg"))
-        yield
 
 
 @pytest.fixture
@@ -50,10 +31,10 @@ def directory(borg_server: BorgServer) -> Path:
     return borg_server.storage / "vault"
 
 
-@pytest.fixture(params=["ssh", pytest.param("local", marks=pytest.mark.hours)])
-def vault(request: pytest.FixtureRequest, borg_server: BorgServer, directory: Path) -> Iterator[BorgVault]:
-    repository = remote_repository(borg_server, "vault") if request.param == "ssh" else local_repository(directory)
-    created = BorgVault("databases", replace(repository, lock_wait=1), PASSPHRASE)
+@pytest.fixture
+def vault(borg_server: BorgServer) -> Iterator[BorgVault]:
+    repository = replace(remote_repository(borg_server, "vault"), lock_wait=1, purpose=Purpose.RESTORE)
+    created = BorgVault("databases", repository, PASSPHRASE)
     created.create()
     created.store_files("earlier", {"file": b"earlier"})
 
@@ -61,104 +42,62 @@ def vault(request: pytest.FixtureRequest, borg_server: BorgServer, directory: Pa
     created.disconnect()
 
 
-def read_phase(directory: Path) -> Phase:
-    return phase_of(int((directory / "nonce").read_text(), 16))
-
-
 @contextmanager
 def unfinished_write(vault: BorgVault, directory: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Yield the Borg of another machine that has stored a part of its input, and waits for the rest."""
+    """Yield the Borg of another machine that has the lock, and waits for its input."""
     other_machine = vault.with_state_in(directory.with_name("other machine"))
-    segments = set(directory.glob("data/*/*"))
     borg, _ = other_machine._start(["create", f"{vault.repository.url}::late", "-"], stdin=subprocess.PIPE)
-    assert borg.stdin
 
     try:
-        borg.stdin.write(os.urandom(26_000_000))
-        borg.stdin.flush()
-        until(lambda: set(directory.glob("data/*/*")) - segments)
+        until((directory / "lock.roster").exists)
         yield borg
     finally:
-        borg.send_signal(signal.SIGCONT)
         process.stop(borg)
 
 
-def finish(borg: subprocess.Popen[bytes]) -> int:
-    assert borg.stdin
-    borg.send_signal(signal.SIGCONT)
-    borg.stdin.close()
-    return borg.wait()
+def die_as_writer(vault: BorgVault) -> None:
+    child = os.fork()
+    if child == 0:
+        with acquire_vault_lock(vault, "drkit backup", 0, PlainReporter()):
+            os.kill(os.getpid(), signal.SIGKILL)
+    os.waitpid(child, 0)
 
 
-def test_silent_writer_stops_no_reader_loses_its_lock_and_cannot_commit(vault: BorgVault, directory: Path) -> None:
-    # This writer's clock stands still with it, as in a paused virtual machine. So it wakes up and goes on writing.
-    with lease_times(RENEW_SECONDS=1000), unfinished_write(vault, directory) as writer:
-        writer.send_signal(signal.SIGSTOP)
+def test_silent_writer_stops_no_restore_and_keeps_its_lock(vault: BorgVault, directory: Path) -> None:
+    die_as_writer(vault)  # proves nothing about the present lock
 
-        with lease_times(SILENT_SECONDS=0):
-            assert read(vault, "earlier") == b"earlier"
-        with lease_times(SILENT_SECONDS=1000):  # only the first reader waits
-            assert len(vault.archives()) == 1
-        assert (directory / "lock.exclusive").exists()
+    with unfinished_write(vault, directory) as writer:
+        assert read(vault, "earlier") == b"earlier"
 
-        with lease_times(EXPIRY_SECONDS=1):
+        with (
+            acquire_vault_lock(vault, "the next backup", 0, PlainReporter()),
+            pytest.raises(VaultLocked, match=r"probably the interrupted drkit backup .*, since 20") as refusal,
+        ):
             vault.store_files("next", {"file": b"next"})
-        assert finish(writer) != 0
+        assert refusal.value.hint.endswith("drkit unlock")
 
-    vault.check()
-    assert [archive.name for archive in vault.archives()] == ["earlier", "next"]
-    assert read(vault, "next") == b"next"
+        assert writer.stdin
+        writer.stdin.close()
+        assert writer.wait() == 0
 
-
-def test_writer_that_waits_for_its_input_keeps_the_lock(vault: BorgVault, directory: Path) -> None:
-    with lease_times(RENEW_SECONDS=0.2), unfinished_write(vault, directory) as writer:
-        with pytest.raises(VaultLocked):
-            vault.store_files("next", {"file": b"next"})
-        assert finish(writer) == 0
-
-    assert read_phase(directory) is Phase.NO_LEASE
+    assert [archive.name for archive in vault.archives()] == ["earlier", "late"]
 
 
-def test_writer_without_its_lock_does_not_commit(vault: BorgVault, directory: Path) -> None:
-    """The next writer has not stored anything yet, so Borg alone would notice nothing."""
-    with lease_times(RENEW_SECONDS=1000), unfinished_write(vault, directory) as writer:
-        (holder,) = directory.glob("lock.exclusive/*")
-        holder.unlink()
-        assert isinstance(vault.error_for(finish(writer), ""), VaultLocked)
+def test_lock_is_found_and_removed_over_ssh(vault: BorgVault, directory: Path) -> None:
+    assert vault.probe_locks([vault]) == [False]
 
-    assert [archive.name for archive in vault.archives()] == ["earlier"]
+    (directory / "lock.roster").write_text('{"shared": [["elsewhere", 7, 0]]}')
+    assert vault.probe_locks([vault]) == [True]
 
-
-@pytest.mark.hours
-@pytest.mark.parametrize("phase", [Phase.NO_LEASE, Phase.COMMITTING, Phase.COMPACTING], ids=lambda phase: phase.name)
-def test_lock_is_kept_if_silence_proves_nothing(vault: BorgVault, directory: Path, phase: Phase) -> None:
-    (directory / "nonce").write_text(f"{phase:016x}")
-    (directory / "lock.exclusive").mkdir()
-    (directory / "lock.exclusive/elsewhere.1-0").touch()
-    restoring = BorgVault(vault.name, replace(vault.repository, purpose=Purpose.RESTORE), PASSPHRASE)
-
-    with lease_times(SILENT_SECONDS=-1, EXPIRY_SECONDS=-1):
-        with pytest.raises(VaultLocked):
-            vault.store_files("next", {"file": b"next"})
-
-        if phase is Phase.COMPACTING:
-            with pytest.raises(VaultLocked):
-                restoring.archives()
-        else:
-            assert read(restoring, "earlier") == b"earlier"
+    vault.remove_lock()
+    vault.store_files("next", {"file": b"next"})
 
 
-@pytest.mark.hours
-def test_backup_removes_the_lock_of_a_reader(vault: BorgVault, directory: Path) -> None:
-    (directory / "lock.roster").write_text(json.dumps({"shared": [["elsewhere", 7, 0]]}))
-
-    with lease_times(SILENT_SECONDS=0):
-        vault.store_files("next", {"file": b"next"})
-
-    assert not (directory / "lock.roster").exists()
+def test_restore_does_not_bypass_a_writer_of_this_machine(vault: BorgVault, directory: Path) -> None:
+    with vault._writers.raised(), unfinished_write(vault, directory), pytest.raises(VaultLocked):
+        vault.archives()
 
 
-@pytest.mark.hours
 def test_reader_without_a_lock_survives_a_compaction(vault: BorgVault, directory: Path) -> None:
     other_machine = vault.with_state_in(directory.with_name("other machine"))
     beginning = os.urandom(60_000_000)
@@ -167,9 +106,13 @@ def test_reader_without_a_lock_survives_a_compaction(vault: BorgVault, directory
     vault.store_files("kept", {"beginning": beginning, "ending": ending})
     moved = set(directory.glob("data/*/*"))
 
+    holder = directory / "lock.exclusive/elsewhere.1-0"
+    holder.parent.mkdir()
+    holder.touch()
+
     with vault.open("kept") as reader:
         blocks = [reader.read(1)]
-        (directory / "lock.roster").unlink()
+        holder.unlink()
         other_machine._call(["delete", f"{vault.repository.url}::pruned"])
         other_machine._call(["compact", vault.repository.url])
         assert moved - set(directory.glob("data/*/*"))

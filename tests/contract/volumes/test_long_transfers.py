@@ -12,7 +12,7 @@ import pytest
 
 from drkit.backup import create_point as backup
 from drkit.common.clock import SystemClock
-from drkit.common.errors import BackupFailed, VaultConnectionLost
+from drkit.common.errors import BackupFailed, VaultConnectionLost, VaultLocked
 from drkit.common.progress import NullTask, PlainReporter
 from drkit.restore.extract_files import extract
 from drkit.sources.volumes.files import export_repository, read_archive, unpack_files
@@ -183,7 +183,9 @@ def test_restore_blocks_no_writer_and_survives_a_compaction(relayed: VolumeSite,
     def prune() -> None:
         assert pruned
         relayed.repository.delete([pruned.archive])
-        relayed.repository.compact()
+        with pytest.raises(VaultLocked, match="drkit is reading volumes"):
+            relayed.repository.compact()
+        relayed.repository._call(["compact", relayed.repository.repository.url])  # as another machine does
 
     relayed.lose_files()
     proxy.on_limit = prune

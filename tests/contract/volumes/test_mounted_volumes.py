@@ -228,7 +228,7 @@ def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
 
 
 def test_files_are_listed_and_extracted(live: Live, tmp_path: Path) -> None:
-    listed = live.run("points", "show", "latest", "--files", SOURCE, "--path", "invoices/2026")["files"]
+    listed = live.run("points", "show", "latest", "--files", f"{SOURCE}:invoices/2026")["files"]
     assert len(listed) == 6
     assert {file["path"]: (file["mode"], file["size"]) for file in listed}["invoices/2026/1.pdf"] == ("-rwsr-xr-x", 19)
     assert SOURCE in live.run("points", "show", "latest", "--files", "volumes", expect=2)

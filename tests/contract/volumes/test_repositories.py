@@ -1,13 +1,11 @@
 """Pruning, verifying and rekeying the repositories of volumes."""
 
-import base64
 import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
-from borg.helpers import msgpack
 from typer.testing import CliRunner
 
 from drkit.accept.loss import accept_losses
@@ -24,7 +22,7 @@ from drkit.service.status.vault_keys import read_key_findings
 from drkit.setup.key_rotation import replace_passphrase
 from drkit.sources.kinds import linked_kind_of
 from drkit.vault.base import Archive
-from drkit.vault.borg import BORG, BorgVault, KeySlot
+from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_names import new_point_id
 from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.packages import find_borg
@@ -145,22 +143,6 @@ def test_archives_of_a_running_backup_do_not_expire() -> None:
     assert expired_archives(present, [], [], NOW) == [f"{old}.checkpoint", old]
 
 
-@pytest.mark.slow
-def test_only_a_derived_passphrase_is_not_stretched_again(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.vault.borg.BORG", BORG)  # the forked Borg of the tests stretches no key
-
-    def rounds(vault: BorgVault) -> int:
-        (slot,) = vault.read_key_slots([vault.repository.url])
-        assert isinstance(slot, KeySlot)
-        return int(msgpack.unpackb(base64.b64decode(slot.text))[b"iterations"])
-
-    site.site.vaults["cluster"].create()
-    site.repository.create()
-
-    assert rounds(site.site.vaults["cluster"]) == 100_000
-    assert rounds(site.repository) == 1
-
-
 @pytest.mark.hours
 def test_rotation_changes_the_derived_passphrase_and_can_be_repeated(site: VolumeSite) -> None:
     (site.root / "file").write_text("content")
@@ -198,15 +180,12 @@ def test_one_call_finds_the_problem_of_each_remote_repository(relayed: VolumeSit
         (first, in_first, None),
         (second, in_second, None),
         (first, in_second, NoSuchPoint),
-        (absent, in_first, NoRepository),
         (with_other_key, in_first, WrongKey),
         (second, in_second, None),
     ]
 
-    # A missing repository ends the reading ahead: at its start, in its middle, or not at all.
-    for selected in (cases, cases[1:], cases[2:4], cases[5:]):
-        found = vault.find_archives([(repository, archive) for repository, archive, _ in selected])
-        assert [type(error) if error else None for error in found] == [expected for _, _, expected in selected]
+    found = first.find_archives([(repository, archive) for repository, archive, _ in cases])
+    assert [type(error) if error else None for error in found] == [expected for _, _, expected in cases]
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from tests.support import ROOT
 PACKAGE = sorted((ROOT / "drkit/borg_internals").glob("*.py"))
 AGENT_PACKAGE = sorted((ROOT / "drkit/sources/volumes/agent").glob("*.py"))
 REQUIRED = (*GUARD, *AGENT, *AGENT_BACKUP)
-OF_PYTHON = {"__name__", "__self__", "write"}
+OF_PYTHON = {"__name__", "__self__"}
 
 
 def members(*groups: Names) -> set[str]:
@@ -84,9 +84,7 @@ def used_names() -> dict[Path, set[str]]:
         for node in get_subexpressions(result.files[module]):
             if isinstance(node, nodes.MemberExpr) and is_untyped(result.types.get(node.expr)):
                 names.add(node.name)
-            if isinstance(node, nodes.SuperExpr) and node.info and node.info.fallback_to_any:
-                names.add(node.name)
-        used[file] = names - OF_PYTHON - {"_queue", "request"}  # drkit's own methods in a subclass of Borg's
+        used[file] = names - OF_PYTHON
 
     used[ROOT / "drkit/borg_internals/items.py"] |= {
         *Item.__annotations__,
@@ -97,7 +95,7 @@ def used_names() -> dict[Path, set[str]]:
 
 
 def test_each_used_name_is_in_the_group_that_its_program_checks(used_names: dict[Path, set[str]]) -> None:
-    groups = {"guard": GUARD, "lock_lease": GUARD, "creating": AGENT_BACKUP, "item_cache": AGENT_BACKUP}
+    groups = {"guard": GUARD, "creating": AGENT_BACKUP}
     for file in PACKAGE:
         assert used_names.get(file, set()) - listed(*groups.get(file.stem, AGENT), *OPTIONAL) == set(), file.name
 

@@ -190,7 +190,6 @@ def _create_archive(
         on_stop=begin_stopping,
         special_paths=sqlite.paths,
         store_special=sqlite.store,
-        settled_before=time.time_ns() - TIMESTAMP_NANOSECONDS,
     )
     repository.controller.done_bytes = borg.processed_bytes
     repository.provide_passphrase()

@@ -1,7 +1,8 @@
 """Opening a volume's repository and its archives. An archive is untrusted, because a node has written it.
 
 Readers take no lock, since a reader and a backup would block each other. A backup cannot disturb them: it only
-appends. A compaction moves data to other files, and a reader that then misses a file starts again.
+appends. drkit keeps its own compactions away from them. One from another machine moves data to other files, and a
+reader that then misses a file waits for its end, and starts again.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class VolumeRepository:
     def open(self) -> Iterator[OpenRepository]:
         """Open the repository's last commit for reading."""
         self.provide_passphrase()
-        with reading.open_without_lock(self.url, self.lock_wait) as borg:
+        with reading.open_without_lock(self.url) as borg:
             if not borg.is_encrypted:
                 raise TaskFailed("VerificationFailed", "its repository was replaced by one that is not encrypted")
             yield OpenRepository(borg, self.controller)
@@ -71,8 +72,7 @@ class VolumeRepository:
                     raise
                 missed_files.add(file)
 
-            with suppress(Exception):  # the next attempt reports what is wrong
-                reading.wait_for_writers(self.url, self.lock_wait)
+            reading.wait_for_writers(self.url, self.lock_wait)
 
 
 def _configure_malloc(environment: dict[str, str]) -> None:
