@@ -48,6 +48,8 @@ PARALLEL_READS = 16
 
 _BLOCK_BYTES = 256 * 1024
 _POLL_MILLISECONDS = 200
+_MAX_SOURCE_GB = 2000.0
+"""An endless source must not hold up the others."""
 _BYTES_PER_GB = 1e9
 _MAX_CREDITED_BYTES = 10**9
 """Larger sources get more time in ``finish``, up to this size. Without a cap, junk could delay a backup for hours."""
@@ -103,10 +105,10 @@ class SourceReader:
 
     def note_size(self, size: int) -> None:
         """Record how many bytes of the source have been read so far. Raise ``SourceFailed`` if they are too many."""
-        if size > self._config.max_source_gb * _BYTES_PER_GB:
+        if size > _MAX_SOURCE_GB * _BYTES_PER_GB:
             raise SourceFailed(
-                f"stopped after {self._config.max_source_gb:g} GB",
-                "if the source really is that large, raise max_source_gb in drkit.yaml",
+                f"stopped after {_MAX_SOURCE_GB:g} GB",
+                "find out why its dump does not end",
                 final=True,
             )
 

@@ -40,21 +40,18 @@ class PrintedItem(Value):
     text: str
 
 
-def list_files(site: Site, point: str, source: str, path: str, reporter: Reporter) -> FileList:
-    """Return the entries of a volume at or below a path. The point ``latest`` is the source's newest backup.
+def list_files(site: Site, point: str, source: str, reporter: Reporter) -> FileList:
+    """Return the entries of a volume. The point ``latest`` is the source's newest backup.
 
-    If ``source`` names a directory, as ``volumes/wiki/pages:uploads`` does, ``path`` is relative to that.
+    ``source`` may name a file or directory in it, as ``volumes/wiki/pages:uploads`` does.
 
     Raises:
         UsageError: the source is not a volume.
     """
-    paths = parse_paths([path])  # refuses an invalid path before any vault is read
-
     catalog = site.read_catalog()
     selector = resolve_selector(source, known_sources(catalog.points))
     backup = find_backup(catalog, point, selector.name)
-    if selector.item:
-        paths = parse_paths([f"{selector.item}/{path}"])
+    paths = parse_paths([selector.item or "."])
 
     full_name = backup.source.name
     kind = find_kind(full_name)

@@ -78,9 +78,8 @@ def list_points(
 
 
 def _show_catalog(config_file: Path | None, from_vault: str = "", *, as_json: bool) -> None:
-    from drkit.vault.site import open_site
 
-    site = open_site(config_file)
+    site = _open_for_reading(config_file)
     with site.reading_ahead(from_vault):
         from drkit.browse import inspect_points
 
@@ -169,9 +168,8 @@ def show(
         str, typer.Option("--object", metavar="NAME", help="Print this object: manifests/NAMESPACE/KIND/NAME.")
     ] = "",
     volume: Annotated[
-        str, typer.Option("--files", metavar="VOLUME", help="List the files of volumes/NAMESPACE/CLAIM.")
+        str, typer.Option("--files", metavar="VOLUME", help="List the files of volumes/NAMESPACE/CLAIM[:PATH].")
     ] = "",
-    path: Annotated[str, typer.Option("--path", help="With --files: list only this file or directory.")] = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -180,18 +178,15 @@ def show(
     With --object or --files, latest means the newest backup of that source. The values of a Secret are masked.
     """
     from drkit.browse.inspect_points import show_point
-    from drkit.vault.site import open_site
 
     if object_name and volume:
         raise UsageError("expected either --object or --files")
-    if path and not volume:
-        raise UsageError("--path requires --files")
 
-    site = open_site(config_file)
+    site = _open_for_reading(config_file)
     if object_name:
         _show_object(site, point, object_name, as_json=as_json)
     elif volume:
-        _show_files(site, point, volume, path or ".", as_json=as_json)
+        _show_files(site, point, volume, as_json=as_json)
     elif as_json:
         show_json(show_point(site, point))
     else:
@@ -208,10 +203,10 @@ def _show_object(site: Site, point: str, name: str, *, as_json: bool) -> None:
         print(item.text, end="")
 
 
-def _show_files(site: Site, point: str, volume: str, path: str, *, as_json: bool) -> None:
+def _show_files(site: Site, point: str, volume: str, *, as_json: bool) -> None:
     from drkit.browse.read_backup import list_files
 
-    listing = list_files(site, point, volume, path, reporter())
+    listing = list_files(site, point, volume, reporter())
     if as_json:
         show_json(listing)
     else:
@@ -271,10 +266,9 @@ def diff(
     Compares objects and their fields, tables and row counts, files, versions and machines.
     """
     from drkit.browse.diff_points import diff_points
-    from drkit.vault.site import open_site
 
     with reporter() as progress:
-        result = diff_points(open_site(config_file), old, new, progress)
+        result = diff_points(_open_for_reading(config_file), old, new, progress)
 
     if as_json:
         show_json(result)
@@ -341,10 +335,9 @@ def find(
     Searches all recovery points for objects, databases, tables and files.
     """
     from drkit.browse.find_items import find_items
-    from drkit.vault.site import open_site
 
     with reporter() as progress:
-        matches = find_items(open_site(config_file), pattern, progress)
+        matches = find_items(_open_for_reading(config_file), pattern, progress)
         for problem in matches.not_searched:
             progress.warn(f"not searched: {problem}")
 
@@ -371,3 +364,11 @@ def _format_versions(item: FoundItem) -> list[list[str]]:
         rows.append([label, format_timestamp(version.first_seen), version.point, version.summary])
 
     return rows
+
+
+def _open_for_reading(config_file: Path | None) -> Site:
+    """Open the site as a restore does. The user looks for a point before it, so no stale lock may be in the way."""
+    from drkit.vault.borg_command import Purpose
+    from drkit.vault.site import open_site
+
+    return open_site(config_file, purpose=Purpose.RESTORE)

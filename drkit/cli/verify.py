@@ -93,8 +93,8 @@ def verify(
 
     Compares the archives with their signed checksums. Only --deep tests a restore.
 
-    Without POINT, reads the newest archives and some older ones, so that each is read once per vaults.NAME.read_every
-    (30 days). With POINT, reads all archives of that point.
+    Without POINT, reads the newest archives and some older ones, so that each is read once in 30 days. With POINT,
+    reads all archives of that point.
     """
     from drkit.vault.site import open_site
     from drkit.verify.run import VerifyRequest

@@ -6,7 +6,6 @@ and a target primary. They differ during a failover or a switchover, and ``Postg
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -35,8 +34,6 @@ _UNIT_POWERS = {"": 0, "k": 1, "K": 1, "M": 2, "G": 3, "T": 4, "P": 5, "E": 6}
 
 Role = Literal["primary", "replica"]
 
-_log = logging.getLogger(__name__)
-
 
 @dataclass(frozen=True)
 class PostgresInstance:
@@ -53,8 +50,8 @@ def list_clusters(kube: KubeApi) -> list[Ref]:
     return sorted(view.ref for view in PostgresView.read_all(kube))
 
 
-def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresInstance:
-    """Return a ready instance in the preferred role, or else the primary.
+def wait_for_primary(kube: KubeApi, cluster: Ref) -> PostgresInstance:
+    """Return the ready primary.
 
     This waits for up to ``WAIT_SECONDS``, through a failover or a restart of the API server.
 
@@ -66,7 +63,7 @@ def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresI
     def choose() -> PostgresInstance | SourceFailed:
         """Return the instance, or the error to raise if this attempt is the last."""
         try:
-            choice = _current_instance(kube, cluster, preferred)
+            choice = current_primary(kube, cluster)
         except KubeUnreachable as error:  # a kind of SourceFailed; any other error ends the wait at once
             return error
 
@@ -85,9 +82,6 @@ def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresI
     )
     if isinstance(result, SourceFailed):
         raise result
-
-    if result.role != preferred:
-        _log.info("using the primary %s of %s: no replica is ready", result.pod, cluster)
     return result
 
 
@@ -97,7 +91,8 @@ def current_primary(kube: KubeApi, cluster: Ref) -> PostgresInstance | str:
     Raises:
         SourceFailed: the cluster does not exist.
     """
-    return _current_instance(kube, cluster, "primary")
+    view, pods = _get_cluster_and_pods(kube, cluster)
+    return choose_primary(cluster, view, pods)
 
 
 def barman_archive(cluster: Object) -> str:
@@ -137,11 +132,6 @@ def is_still_running(kube: KubeApi, expected: PostgresInstance) -> bool:
     return expected in _instances(expected.cluster, view, pods, include_unready=True)
 
 
-def _current_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresInstance | str:
-    view, pods = _get_cluster_and_pods(kube, cluster)
-    return choose_instance(cluster, view, pods, preferred)
-
-
 def _get_cluster_and_pods(kube: KubeApi, cluster: Ref) -> tuple[PostgresView, list[PodView]]:
     namespace = quote(cluster.namespace, safe="")
     name = quote(cluster.name, safe="")
@@ -157,13 +147,8 @@ def _get_cluster_and_pods(kube: KubeApi, cluster: Ref) -> tuple[PostgresView, li
     return PostgresView.of(obj), [PodView.of(pod) for pod in pods]
 
 
-def choose_instance(
-    cluster: Ref, view: PostgresView, pods: Iterable[PodView], preferred: Role
-) -> PostgresInstance | str:
-    """Return a ready instance in the preferred role, else the primary, else the reason why there is none.
-
-    While the primary is changing, not even a replica is chosen.
-    """
+def choose_primary(cluster: Ref, view: PostgresView, pods: Iterable[PodView]) -> PostgresInstance | str:
+    """Return the ready primary, or the reason why there is none."""
     primary = view.current_primary
     target = view.target_primary
     if not primary:
@@ -173,11 +158,9 @@ def choose_instance(
     if target != primary:
         return f"its primary is changing from {primary} to {target}"
 
-    ready = ready_instances(cluster, view, pods)
-    for role in (preferred, "primary"):
-        for instance in ready:
-            if instance.role == role:
-                return instance
+    for instance in ready_instances(cluster, view, pods):
+        if instance.role == "primary":
+            return instance
 
     return f"its primary {primary} is not ready"
 

@@ -13,7 +13,7 @@ from typing import Self
 from pydantic import Field, model_validator
 
 from drkit.common.values import Ref
-from drkit.config.sections import CLUSTER, Model, VaultNames
+from drkit.config.sections import Model
 
 
 class CustomCommands(Model):
@@ -45,8 +45,6 @@ class CommandSourceConfig(Model):
     port: int | None = Field(default=None, ge=1, le=65535)
     """The database server's port, if drkit does not find it."""
     commands: CustomCommands | None = None
-    vaults: VaultNames = [CLUSTER]
-    """The vaults that each store the dump."""
 
     @model_validator(mode="after")
     def _require_preset_or_commands(self) -> Self:

@@ -96,8 +96,6 @@ class Config(Model):
     shrinkage: ShrinkageSettings = ShrinkageSettings()
     stall_timeout: Annotated[Seconds, Field(gt=0)] = 900.0
     """How long one source may make no progress before it fails. A load gets this time again for each 100 MB."""
-    max_source_gb: Annotated[float, Field(gt=0)] = 2000.0
-    """The backup of a source fails once it has sent this many gigabytes, so that an endless one holds up no other."""
     staging: Path | None = None
     """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
     postgresql: PostgresqlConfig = PostgresqlConfig()
@@ -141,7 +139,7 @@ class Config(Model):
 
     @property
     def default_data_vaults(self) -> tuple[str, ...]:
-        """Where volumes, and dumps other than PostgreSQL's, go unless an entry names their vaults."""
+        """Where volumes go unless an entry names their vaults."""
         return tuple(self.cluster.vaults[:1])
 
     @property
@@ -256,7 +254,7 @@ class Config(Model):
         if parent is None:
             return self
 
-        wal_vault = parent.model_copy(update={"url": default_wal_url(parent.url), "schedule": None, "key_file": None})
+        wal_vault = parent.model_copy(update={"url": default_wal_url(parent.url), "schedule": None})
         config = self.model_copy(update={"vaults": {**self.vaults, WAL: wal_vault}})
         config._derived_vaults = {WAL: parent_name}  # noqa: SLF001 - a new instance of this class
         return config
@@ -289,8 +287,6 @@ class Config(Model):
             names = list(self.cluster.vaults)
             for selector in self.volumes:
                 names += selector.vaults or ()
-            for command_source in self.command_sources:
-                names += command_source.vaults
             return names
 
         names = [DATABASES]  # discovered databases without an entry go to the default vault

@@ -150,7 +150,7 @@ class ClusterConfig(Model):
     token: Secret | None = None
     """API token of the nodes' Hetzner Cloud project. Read-only is enough."""
     vaults: VaultNames = [CLUSTER]
-    """Vaults for the datastore, nodes' files, manifests and topology."""
+    """Vaults for the datastore, nodes' files, manifests, topology, and dumps other than PostgreSQL's."""
     restored_by: str = ""
     """The restore that built the cluster. ``drkit adopt`` sets it, and then leaves this section alone."""
 
@@ -167,16 +167,12 @@ class RetentionPolicy(Model):
     """Every recovery point is kept for this time. 0 turns the rule off."""
     manual: Seconds = 14 * 86400.0
     """A point that you make with ``drkit backup`` is kept for this time, unless ``--keep`` gives another."""
-    hourly: int = Field(default=0, ge=0)
-    """The number of hours whose newest recovery point is kept."""
     daily: int = Field(default=7, ge=0)
     """The number of days whose newest recovery point is kept."""
     weekly: int = Field(default=4, ge=0)
     """The number of weeks whose newest recovery point is kept."""
     monthly: int = Field(default=0, ge=0)
     """The number of months whose newest recovery point is kept."""
-    yearly: int = Field(default=0, ge=0)
-    """The number of years whose newest recovery point is kept."""
 
     @field_validator("within", "manual")
     @classmethod
@@ -187,7 +183,7 @@ class RetentionPolicy(Model):
 
     @model_validator(mode="after")
     def _require_rule(self) -> Self:
-        if not (self.hourly or self.daily or self.weekly or self.monthly or self.yearly):
+        if not (self.daily or self.weekly or self.monthly):
             raise ValueError(
                 "expected at least one rule that keeps something per period, such as {daily: 7, weekly: 4}"
             )
@@ -208,8 +204,6 @@ class VaultConfig(Model):
     """A directory, or ``ssh://USER@HOST:PORT/./PATH``."""
     passphrase: Secret
     """Decrypts the repository. Keep it elsewhere too: no backup can be opened without it."""
-    key_file: Path | None = None
-    """Borg's key, for a repository created with ``--encryption keyfile…``."""
     ssh: VaultSsh = VaultSsh()
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
@@ -217,10 +211,6 @@ class VaultConfig(Model):
     schedule: Cron | None = None
     """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()
-    read_every: Seconds = Field(default=30 * 86400.0, gt=0)
-    """``drkit verify`` reads the contents of every archive at least once in this time."""
-    compression: str = Field(default="zstd,1", pattern=r"^(none|lz4|zlib(,\d+)?|lzma(,\d+)?|(auto,)?zstd(,\d+)?)$")
-    """As in ``borg create --compression``."""
     lock_wait: float = Field(default=60, ge=0, le=7 * 86400)
     """Seconds to wait for another process that uses the vault."""
 
@@ -263,8 +253,6 @@ class CnpgDatabase(Model):
     """The Cluster, as ``NAMESPACE/NAME``."""
     databases: list[str] | None = None
     """The names of the databases to back up. Default: all."""
-    read_from: Literal["primary", "replica"] = "primary"
-    """The instance that dumps are read from."""
     continuous: bool | None = None
     """Also archive the WAL, for recovery to any second. Default: no, and ``drkit init`` offers it."""
     vaults: VaultNames = [DATABASES]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, model_validator
@@ -46,14 +45,12 @@ _ExcludePattern = Annotated[
 
 
 class VolumeSelector(Model):
-    """Options for one volume, or for those in a namespace that match the labels."""
+    """Options for one volume, or for those in a namespace."""
 
     claim: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
     """One volume, as ``NAMESPACE/NAME``. It is backed up even if an exception or its size would leave it out."""
     namespace: str | None = Field(default=None, min_length=1)
     """Selects the volumes of this namespace, instead of ``claim``."""
-    labels: dict[str, str] = {}
-    """Limits ``namespace`` to the claims that have all these labels."""
     exclude: list[_ExcludePattern] = []
     """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
     hooks: VolumeHooks | None = None
@@ -62,18 +59,18 @@ class VolumeSelector(Model):
     vaults: VaultNames | None = None
     """The vaults that each store the files. Default: the first of ``cluster.vaults``."""
 
-    def selects(self, volume: Ref, labels: Mapping[str, str]) -> bool:
-        """Return whether the entry applies to a volume with these labels."""
+    def selects(self, volume: Ref) -> bool:
+        """Return whether the entry applies to a volume."""
         if self.claim is not None:
             return self.claim == str(volume)
-        return self.namespace == volume.namespace and self.labels.items() <= labels.items()
+        return self.namespace == volume.namespace
 
     @model_validator(mode="after")
     def _require_claim_or_namespace(self) -> Self:
-        selects_one_claim = self.claim is not None and self.namespace is None and not self.labels
+        selects_one_claim = self.claim is not None and self.namespace is None
         selects_namespace = self.claim is None and self.namespace is not None
         if not (selects_one_claim or selects_namespace):
-            raise ValueError("expected {claim: NAMESPACE/NAME}, or {namespace: NAME} with or without labels")
+            raise ValueError("expected {claim: NAMESPACE/NAME} or {namespace: NAME}")
 
         return self
 

@@ -163,12 +163,7 @@ def _compare(sealed: SealedConfiguration, local: LocalConfiguration, record: Key
     config = local.config
     update = f"{_PUBLISH}  # or: helm upgrade" if config.is_in_pod else _PUBLISH
 
-    missing = list(sealed.missing)
-    for name, vault in config.vaults.items():
-        has_key_elsewhere = name in sealed.borg_keys and not sealed.borg_keys[name].text
-        if has_key_elsewhere and vault.key_file is None:
-            missing.append(f"vaults.{name}.key_file")
-
+    missing = sealed.missing
     if outdated := _find_outdated(sealed, local, record):
         yield _risk(f"the recovery key would not get the current {join_truncated(outdated, _MAX_NAMED)}", update)
     elif missing:

@@ -32,7 +32,7 @@ from drkit.recovery.store import StoredVersion, open_store
 from drkit.vault.borg import open_vaults
 from drkit.vault.site import Site
 
-ACCESS_FILES = ("passphrase", "key_file", "ssh.key", "ssh.known_hosts")
+ACCESS_FILES = ("passphrase", "ssh.key", "ssh.known_hosts")
 """The settings of a vault whose files it takes to open that vault."""
 
 _READ_ALL_EVERY = timedelta(days=7)

@@ -109,4 +109,4 @@ def open_store(name: str, vault: Repository, record: KeyRecord) -> Iterator[Vaul
     """Yield the store beside a vault. It always uses the recovery key's login, so each use tests that login."""
     with memory_file(record.login.private) as login:
         ssh = vault.ssh.model_copy(update={"key": login})
-        yield VaultStore(name, replace(vault, url=store_url(vault.url, record), ssh=ssh, key_file=None))
+        yield VaultStore(name, replace(vault, url=store_url(vault.url, record), ssh=ssh))

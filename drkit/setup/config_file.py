@@ -233,7 +233,7 @@ def _databases_section(discovery: DiscoveredCluster) -> Iterator[str]:
 
     yield _disabled("  - {name: billing, dsn: {env: BILLING_DSN}}", "any PostgreSQL by its connection string")
     if not discovery.database:
-        yield _disabled("  - {cnpg: postgres/main-db, read_from: replica}", "add databases: [a, b] to select a subset")
+        yield _disabled("  - {cnpg: postgres/main-db, databases: [a, b]}", "only these databases of the cluster")
 
 
 def dsn_file(database: str) -> str:

@@ -334,13 +334,13 @@ class VerifyRun:
         with Phase(self._reporter, _READING, total) as phase:
             return {vault: self._read_due_in(vault, catalog.points, due[vault], now, phase) for vault in reachable}
 
-    def _cycle_seconds(self, vault: str) -> float:
+    def _cycle_seconds(self) -> float:
         # Archives become due before the period ends, so that one failed run leaves none overdue.
-        return self._config.vaults[vault].read_every - read_log.lead_time(self._config.schedule)
+        return read_log.PERIOD_SECONDS - read_log.lead_time(self._config.schedule)
 
     def _find_due(self, vault: str, points: Sequence[Point], now: datetime) -> Sequence[Point]:
         reads = read_log.last_reads(points, vault, read_log.load_read_log(self._cluster), now)
-        due = read_log.choose_points_to_read(reads, now, self._cycle_seconds(vault))
+        due = read_log.choose_points_to_read(reads, now, self._cycle_seconds())
 
         _log.info("vault %s: %d recovery points are due to be read", vault, len(due))
         return due
@@ -359,10 +359,10 @@ class VerifyRun:
                 break
 
         for repository, entries in entries_by_repository(points, vault).items():
-            self._read_share(repository, entries, self._cycle_seconds(vault), phase)
+            self._read_share(repository, entries, self._cycle_seconds(), phase)
 
         reads_after = read_log.last_reads(points, vault, read_log.load_read_log(self._cluster), self._clock.now())
-        return read_log.measure_coverage(reads_after, now, self._config.vaults[vault].read_every)
+        return read_log.measure_coverage(reads_after, now, read_log.PERIOD_SECONDS)
 
     def _read_point_in_vault(self, point: Point, vault: str, task: Task) -> None:
         """Read a point's descriptor and archives in one vault, except those that this run has just restored."""

@@ -1,8 +1,8 @@
 """The read log: when each archive was last read, and what to read next.
 
 ``borg check`` compares only CRCs, which the owner of the storage can compute again after changing the data. Only
-reading authenticates every chunk. So each ``drkit verify`` reads some archives, and thereby all of them within the
-*period* that the vault has in its setting ``read_every``.
+reading authenticates every chunk. So each ``drkit verify`` reads some archives, and thereby all of them within one
+*period*.
 
 A read is recorded twice: signed in the vault, where other machines and pods see it, and on this machine, so that
 verification also advances with a read-only vault or without the signing key. Damage is recorded on this machine only.
@@ -24,6 +24,8 @@ from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.model import Point
 from drkit.verify.recoverability import DAY, longest_interval
 
+PERIOD_SECONDS = 30 * DAY
+
 DAMAGED: Final = "damaged"
 """The entry in the read log, instead of a time, for damaged archives."""
 ReadOutcome = Timestamp | Literal["damaged"]
@@ -44,7 +46,7 @@ class LastRead:
 
     @property
     def unread_since(self) -> datetime:
-        """The time from which ``read_every`` counts."""
+        """The time from which the period counts."""
         return self.at or self.point.created
 
 

@@ -154,7 +154,6 @@ def test_volume_jobs_have_the_only_privileged_namespace_and_no_network() -> None
 KEY_HOLDERS = {
     "databases.passphrase": ALL,
     "databases.key": ALL,
-    "borg.key": ALL,
     "vaults.space-key": ALL,
     "offsite.passphrase": ALL,
     "offsite.key": ALL,

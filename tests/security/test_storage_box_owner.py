@@ -111,7 +111,7 @@ def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[TwoVaultBac
         server.execute(f"create database {DATABASE}")
         with site.connect(DATABASE) as connection:
             connection.execute("create table payment (card text)")
-        options = f", compression: none, ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
+        options = f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
         other_vaults = {"offsite": "offsite"}
         site.write(
             {"shop": DATABASE}, targets={"shop": TARGET}, url=box.url("db"), vault=options, other_vaults=other_vaults
@@ -147,8 +147,11 @@ def verdicts(site: Site, *arguments: str, expect: int) -> dict[str, bool]:
 
 def test_files_reveal_no_content_and_no_names(backups: TwoVaultBackups) -> None:
     """Even without compression, the repository shows no row, name or passphrase."""
+    plain = backups.site.path / "payment"
+    plain.write_text(f"PGDMP {CARD} {SHOP}")
+    backups.site.borg("create", "--compression=none", f"{backups.repository}::{backups.newest['id']}", str(plain))
+
     stored = b"".join(path.read_bytes() for path in backups.repository.rglob("*") if path.is_file())
-    assert len(stored) > dump(backups.newest, "databases")["size"]
     for text in (CARD, "PGDMP", "payment", SHOP, backups.newest["id"], PASSPHRASE):
         assert text.encode() not in stored
 

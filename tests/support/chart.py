@@ -89,8 +89,8 @@ EVERY_OPTION: Values = {
         "vaults": ["cluster", "far"],
     },
     "vaults": {
-        "cluster": vault("cluster", schedule="0 3 * * *", storage_box=_BOX_TOKENS, read_every="7d"),
-        "databases": vault("databases", schedule="0 */6 * * *", key_file="borg.key", keep={"hourly": 4}),
+        "cluster": vault("cluster", schedule="0 3 * * *", storage_box=_BOX_TOKENS),
+        "databases": vault("databases", schedule="0 */6 * * *", keep={"monthly": 4}),
         "far": vault("far", url="ssh://borg@far.example/./far"),
         "offsite": vault("offsite"),
     },
@@ -100,16 +100,16 @@ EVERY_OPTION: Values = {
     },
     "databases": [
         {"cnpg": "postgres/main-db", "continuous": True, "vaults": ["databases", "offsite"]},
-        {"cnpg": "tenant/db", "databases": ["one", "no"], "read_from": "replica"},
+        {"cnpg": "tenant/db", "databases": ["one", "no"]},
         {"name": "billing", "dsn": {"file": "billing.dsn"}},
     ],
     "volumes": [
         {"claim": "blog/files", "vaults": ["far"]},
-        {"namespace": "wiki", "labels": {"backup": "true"}},
+        {"namespace": "wiki", "exclude": ["cache"]},
         {"claim": "cloud/data", "hooks": {"before": "sync"}},
     ],
     "command_sources": [{"workload": "store/db", "preset": "mysql"}, {"workload": "blog/cache", "preset": "redis"}],
-    "max_source_gb": 12_000_000,
+    "stall_timeout": 12_000_000,
     "staging": "/srv/staging",
     "patches": [
         _patch("apps/v1", "Deployment", "blog", spec={"replicas": 3, "paused": None, "minReadySeconds": 2**31 - 1}),

@@ -150,7 +150,7 @@ def _primary_session(kube: KubeClient, cluster: Ref, database: str) -> Iterator[
 
 def _connect_to_primary(kube: KubeClient, cluster: Ref, database: str) -> ManagedSession:
     """Open a session, or raise ``NotReady`` if the instance that is named as primary is still in recovery."""
-    instance = cnpg.wait_for_instance(kube, cluster, "primary")
+    instance = cnpg.wait_for_primary(kube, cluster)
     session = PodClient(kube, cluster.namespace, instance.pod, database).connect()
 
     try:

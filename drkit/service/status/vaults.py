@@ -39,7 +39,7 @@ def read_vault_facts(
     coverage = None
     if settings and failure is None:
         reads = read_log.last_reads(catalog.points, name, read_log.load_read_log(config.cluster.name), now)
-        coverage = read_log.measure_coverage(reads, now, settings.read_every)
+        coverage = read_log.measure_coverage(reads, now, read_log.PERIOD_SECONDS)
 
     shrunk_sources = {shrinkage.source for _, shrinkage in unaccepted_losses(catalog.points) if shrinkage.vault == name}
     vault = VaultFacts(
@@ -91,7 +91,7 @@ def check_vaults(facts: StatusFacts) -> Iterator[Finding]:
 
     if busy_names:
         message = f"vault {', '.join(busy_names)} is in use, possibly by a backup, and cannot be read now"
-        yield risk(VAULTS_BUSY, message, "drkit schedule show")
+        yield risk(VAULTS_BUSY, message, "drkit schedule show  # if no job is running anywhere: drkit unlock")
     for vault in unreachable:
         yield risk(f"vault/{vault.name}", f"the vault {vault.name} cannot be read: {vault.error}", "drkit check")
 

@@ -145,7 +145,7 @@ def _check_source_age(source: AssessedSource, now: datetime, limit: float) -> It
 
 
 def check_unread_archives(vaults: Iterable[VaultFacts]) -> Iterator[Finding]:
-    """Yield a risk for each vault with archives that were not read within its ``read_every``."""
+    """Yield a risk for each vault with archives that were not read within the period."""
     for vault in vaults:
         coverage = vault.coverage
         if coverage is None or not coverage.overdue:

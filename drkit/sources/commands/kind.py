@@ -49,7 +49,7 @@ class Commands(SourceKind[CommandDetails], BrowsableKind):
         from drkit.sources.inventory.run import known_databases
 
         api = call.require_api("command_sources: running commands in pods")
-        return [CommandSource(entry, api) for entry in known_databases(call).commands]
+        return [CommandSource(entry, api, call.config.cluster.vaults) for entry in known_databases(call).commands]
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)

@@ -32,15 +32,12 @@ class CommandSource:
 
     entry: CommandSourceConfig
     api: KubeClient
+    vaults: Sequence[str]
     kind: str = "command"
 
     @property
     def name(self) -> str:
         return self.entry.source
-
-    @property
-    def vaults(self) -> Sequence[str]:
-        return self.entry.vaults
 
     @property
     def file_name(self) -> str:

@@ -136,9 +136,5 @@ def _command_entry(config: Config, server: DatabaseServer) -> CommandSourceConfi
 
     name = server.source.removeprefix(f"command/{server.workload}").removeprefix("/")
     return CommandSourceConfig(
-        workload=str(server.workload),
-        name=name or None,
-        container=server.container,
-        preset=server.preset,
-        vaults=list(config.default_data_vaults),
+        workload=str(server.workload), name=name or None, container=server.container, preset=server.preset
     )

@@ -75,7 +75,7 @@ class VolumeOptions:
 
 def find_options(config: Config, owners: VolumeOwners) -> VolumeOptions:
     """Return the options of a volume. It gets the vaults and exclusions of all its entries, and the first hooks."""
-    entries = [entry for entry in config.volumes if entry.selects(owners.ref, fields.labels(owners.claim))]
+    entries = [entry for entry in config.volumes if entry.selects(owners.ref)]
     is_named = any(entry.claim for entry in entries)
     own_mode = _own_mode(owners)
     mode = own_mode or mode_of(annotations_of(owners.namespace))

@@ -1,4 +1,4 @@
-"""Sources of CloudNativePG clusters: their databases and roles, read inside the pods of their instances.
+"""Sources of CloudNativePG clusters: their databases and roles, read inside the pods of their primaries.
 
 An *instance* is one PostgreSQL server of such a cluster: the primary or a replica. The operator can restart or replace
 it at any time. A dump therefore counts only if its instance still runs when the dump ends. A failure that the loss of
@@ -14,13 +14,13 @@ import logging
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from http import HTTPStatus
 from typing import Any
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresInstance, Role
+from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.sql.session import ManagedSession, StatementFailed, indicates_server_loss
 from drkit.common import process
@@ -45,12 +45,6 @@ _MAINTENANCE_DATABASE = "postgres"
 _MAX_WORKERS = 4
 _WATCH_SECONDS = 15.0
 """How often a running dump checks that its instance has not been replaced."""
-_CATCH_UP_POLLS = 50
-"""How often a replica's replay position is polled, 0.1 s apart."""
-_RECOVERY_CONFLICT = "due to conflict with recovery"
-
-_PRIMARY_STATE_QUERY = """select pg_catalog.pg_current_wal_lsn()::text,
- exists (select from pg_catalog.pg_class where relpersistence = 'u')"""
 
 # The name of each database to back up, and whether it accepts connections. The staging databases of restores and the
 # probe databases of drills are skipped. A user's own templates are not, because they may hold data.
@@ -62,10 +56,6 @@ LIST_DATABASES = r"""select datname, datallowconn from pg_catalog.pg_database
 
 class InstanceLost(SourceInterrupted):
     """The instance was deleted, restarted or replaced by a failover while it was read."""
-
-
-class ReplicaCancelled(SourceInterrupted):
-    """A replica canceled the dump to replay WAL, and would do so again (PostgreSQL, "Query Conflicts")."""
 
 
 def cnpg_sources(config: Config, kube: KubeClient, skipped: Collection[Ref] = ()) -> list[Source]:
@@ -136,7 +126,6 @@ def _cluster_sources(
         connectable: the result of ``list_databases``.
     """
     selected = list(connectable) if entry is None or entry.databases is None else entry.databases
-    read_from: Role = "primary" if entry is None else entry.read_from
     continuous = entry is not None and bool(entry.continuous)
     vaults = _vaults(entry)
 
@@ -154,7 +143,6 @@ def _cluster_sources(
                 kube=kube,
                 cluster=cluster,
                 database=database,
-                read_from=read_from,
                 content_checksums=checksums,
                 continuous=continuous,
                 vaults=vaults,
@@ -187,8 +175,6 @@ class CnpgDatabaseSource:
     kube: KubeClient
     cluster: Ref
     database: str
-    read_from: Role
-    """The preferred instance. The primary is read instead of a replica that cannot give a complete, current dump."""
     _: KW_ONLY
     content_checksums: bool
     """Whether the fingerprint has a checksum of each table, in addition to its row count."""
@@ -197,16 +183,11 @@ class CnpgDatabaseSource:
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
     file_name: str = "database.dump"
-    cancelled: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
-    """Set once a replica has cancelled a dump: the primary is read from then on."""
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
         """Start the dump, and a thread that aborts it if its instance is replaced. Each retry calls this again."""
-        role: Role = "primary" if self.cancelled.is_set() else self.read_from
-        preferred = cnpg.wait_for_instance(self.kube, self.cluster, role)
-        with _classify_errors(self.kube, preferred):
-            instance = _choose_instance(self.kube, preferred, self.database)
+        instance = cnpg.wait_for_primary(self.kube, self.cluster)
 
         # The dump is entered by hand, so that errors in the caller's block are not blamed on the instance.
         access = DatabaseInPod(self.kube, self.cluster.namespace, instance.pod, self.database)
@@ -223,7 +204,7 @@ class CnpgDatabaseSource:
         ).start()
 
         try:
-            yield _InstanceStream(stream, self.kube, instance, self.cancelled, continuous=self.continuous)
+            yield _InstanceStream(stream, self.kube, instance, continuous=self.continuous)
         finally:
             finished.set()
             context.__exit__(None, None, None)
@@ -242,7 +223,7 @@ class CnpgGlobalsSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        instance = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
+        instance = cnpg.wait_for_primary(self.kube, self.cluster)
         with _classify_errors(self.kube, instance):
             access = DatabaseInPod(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE_DATABASE)
             dump = access.globals()
@@ -278,7 +259,6 @@ class _InstanceStream:
     dump: SourceStream
     kube: KubeClient
     instance: PostgresInstance
-    cancelled: threading.Event
     _: KW_ONLY
     continuous: bool
 
@@ -286,12 +266,8 @@ class _InstanceStream:
         return self.dump.fileno()
 
     def finish(self) -> None:
-        try:
-            with _classify_errors(self.kube, self.instance):
-                self.dump.finish()
-        except ReplicaCancelled:
-            self.cancelled.set()
-            raise
+        with _classify_errors(self.kube, self.instance):
+            self.dump.finish()
 
         # A primary behind a network partition keeps answering, but misses the writes made on the new primary.
         if not cnpg.is_still_running(self.kube, self.instance):
@@ -320,21 +296,12 @@ def _instance_lost(instance: PostgresInstance) -> InstanceLost:
 
 @contextmanager
 def _classify_errors(kube: KubeClient, instance: PostgresInstance) -> Iterator[None]:
-    """Turn ``SourceFailed`` into a retryable error if the instance caused it.
-
-    Raises:
-        InstanceLost: retry.
-        ReplicaCancelled: retry on the primary.
-    """
+    """Turn ``SourceFailed`` into ``InstanceLost``, which is retried, if the instance caused it."""
     try:
         yield
     except SourceInterrupted:  # retryable already
         raise
     except SourceFailed as error:
-        if instance.role == "replica" and _RECOVERY_CONFLICT in error.message:
-            message = f"{instance.pod}, a replica, cancelled the dump to keep up; the primary is read instead"
-            raise ReplicaCancelled(message) from error
-
         try:
             is_lost = indicates_server_loss(error.message) or not cnpg.is_still_ready(kube, instance)
         except SourceFailed:  # the instance's state is unknown, so report the original error
@@ -343,46 +310,6 @@ def _classify_errors(kube: KubeClient, instance: PostgresInstance) -> Iterator[N
         if is_lost:
             raise _instance_lost(instance) from error
         raise
-
-
-def _choose_instance(kube: KubeClient, instance: PostgresInstance, database: str) -> PostgresInstance:
-    """Return the replica once it has caught up, or the primary if the replica lags.
-
-    A database with unlogged tables is always read from the primary, because their rows are not replicated.
-    """
-    if instance.role == "primary":
-        return instance
-
-    primary = cnpg.wait_for_instance(kube, instance.cluster, "primary")
-    try:
-        with _session(kube, primary, database) as on_primary, _session(kube, instance) as on_replica:
-            state = on_primary.execute(_PRIMARY_STATE_QUERY).fetchone()
-            assert state is not None  # noqa: S101 - a function call has one row
-            wal_position, has_unlogged_tables, *_ = state
-
-            if has_unlogged_tables:
-                reason = "a replica has no rows of unlogged tables"
-            elif _wait_for_replay(on_replica, wal_position):
-                return instance
-            else:
-                reason = "the replica has not caught up"
-    except StatementFailed:
-        reason = "the replica's lag could not be queried"
-
-    _log.info("reading database %s from %s instead of %s: %s", database, primary.pod, instance.pod, reason)
-    return primary
-
-
-def _wait_for_replay(replica: ManagedSession, wal_position: str) -> bool:
-    """Return whether the replica replays the WAL up to this position within ``_CATCH_UP_POLLS`` queries."""
-    query = f"select pg_catalog.pg_last_wal_replay_lsn() >= '{wal_position}', pg_catalog.pg_sleep(0.1)"
-
-    for _ in range(_CATCH_UP_POLLS):
-        row = replica.execute(query).fetchone()
-        if row and row[0]:
-            return True
-
-    return False
 
 
 def _session(
@@ -416,7 +343,7 @@ def query_major_version(kube: KubeClient, cluster: Ref) -> int:
 
 @contextmanager
 def _primary_session(kube: KubeClient, cluster: Ref) -> Iterator[ManagedSession]:
-    instance = cnpg.wait_for_instance(kube, cluster, "primary")
+    instance = cnpg.wait_for_primary(kube, cluster)
 
     with _classify_errors(kube, instance):
         try:

@@ -212,7 +212,7 @@ def _session(source: _Database) -> Iterator[SqlSession]:
     elif isinstance(source, PodDatabaseSource):
         access = source.find_client().with_database(source.database)
     else:
-        pod = cnpg.wait_for_instance(source.kube, source.cluster, "primary").pod
+        pod = cnpg.wait_for_primary(source.kube, source.cluster).pod
         access = DatabaseInPod(source.kube, source.cluster.namespace, pod, source.database)
 
     try:

@@ -181,6 +181,12 @@ def test_sources_that_fill_the_descriptor_together_lose_only_their_own(
     assert [entry.name for entry in point.sources if not entry.ok] == ["volumes/flood/0"]
 
 
+def test_oversized_source_fails_alone(vaults: Vaults, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(open_sources, "_MAX_SOURCE_GB", 1e-6)
+    point = back_up(vaults, sources_of(2000, 20))
+    assert [entry.ok for entry in point.sources] == [False, True]
+
+
 def test_closing_does_not_wait_for_a_silent_prefetched_source(vaults: Vaults) -> None:
     source = SilentSource()
     lock = threading.Lock()

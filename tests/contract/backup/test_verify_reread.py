@@ -48,6 +48,11 @@ class RecordingVault(MemoryVault):
         return super().open(name, path)
 
 
+@pytest.fixture(autouse=True)
+def _short_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.verify.read_log.PERIOD_SECONDS", PERIOD.total_seconds())
+
+
 class History:
     """Hourly points in two vaults."""
 
@@ -56,7 +61,7 @@ class History:
         self.vaults = Vaults(directory)
         self.watched = {name: RecordingVault(name, self.clock) for name in BOTH}
         self.vaults.update(self.watched)
-        settings = self.vaults.config.vaults["cluster"].model_copy(update={"read_every": PERIOD.total_seconds()})
+        settings = self.vaults.config.vaults["cluster"]
         self.config = self.vaults.config.model_copy(update={"vaults": dict.fromkeys(BOTH, settings)})
         for _ in range(POINTS):
             self.clock.time += timedelta(hours=1)

@@ -1,4 +1,4 @@
-"""Backups of CloudNativePG databases from inside their pods, including failover and eviction."""
+"""Backups of CloudNativePG databases from inside their pods, including failover."""
 
 from __future__ import annotations
 
@@ -107,29 +107,6 @@ def test_dump_restarts_on_the_new_primary_after_a_failover(cluster_site: Site, s
     entry = find_source(result.json()["point"], f"{PREFIX}shop")
     assert entry["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
     assert entry["details"]["fingerprint"]["tables"]["public.item"]["rows"] == 1000
-    shop.wait_until_in_sync()
-
-
-def test_preferred_replica_is_dumped_and_its_eviction_is_survived(cluster_site: Site, shop: PostgresPair) -> None:
-    shop.wait_until_in_sync()
-    configure(cluster_site, shop, f"[{{cnpg: {NAMESPACE}/pair, databases: [shop], read_from: replica}}]")
-    shop.sql("shop", "create table just_written ()")
-    replica = shop.replica
-    details = find_source(back_up(cluster_site), f"{PREFIX}shop")["details"]
-    assert details["instance"] == {"pod": replica, "role": "replica"}
-    assert "public.just_written" in details["fingerprint"]["tables"]
-
-    running = cluster_site.start("backup", "databases", "--json")
-    until(lambda: shop.is_being_dumped(replica), 120)
-    shop.evict(replica)
-    result = finish(running)
-    assert result.status == 0, result.err
-    assert "; retrying" in result.err
-    assert (
-        "public.just_written"
-        in find_source(result.json()["point"], f"{PREFIX}shop")["details"]["fingerprint"]["tables"]
-    )
-    shop.sql("shop", "drop table just_written")
     shop.wait_until_in_sync()
 
 

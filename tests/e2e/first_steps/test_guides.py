@@ -157,7 +157,7 @@ def application(lab: Lab, image: str, name: str, script: str, *, claim: bool = F
     pod_settings = {"nodeSelector": {"kubernetes.io/hostname": "agent-1"}, "terminationGracePeriodSeconds": 0}
     template = {"metadata": {"labels": {"app": name}}, "spec": pod | pod_settings}
 
-    metadata = {"namespace": namespace, "name": name, "labels": {"backup": "files"}}
+    metadata = {"namespace": namespace, "name": name}
     spec = {"selector": {"matchLabels": {"app": name}}, "template": template}
     objects = [{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec}]
     if claim:

@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import stat
-import subprocess
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
@@ -35,7 +34,7 @@ from tests.support.recovery_key import (
     take_recovery_key,
 )
 from tests.support.runbooks import Block, document
-from tests.support.site import BORG, DRKIT, PASSPHRASE, Site, finish
+from tests.support.site import DRKIT, PASSPHRASE, Site, finish
 from tests.support.terminal import converse
 from tests.support.vault.run_key_rotation import kill_rotation_at
 from tests.support.volume_site import SOURCE, volume_site
@@ -395,17 +394,14 @@ def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_dat
 
 
 @pytest.mark.hours
-def test_key_file_of_borg_and_commands_reach_the_blank_machine(
+def test_commands_reach_the_blank_machine(
     site: Site, small_database: str, absent_database: Callable[..., str], new_machine: NewMachine
 ) -> None:
     programs = "verify: {bin_dirs: [/opt/programs]}"
     targets = {"shop": absent_database()}
-    site.write({"shop": small_database}, targets=targets, vault=", key_file: borg.key", extra_yaml=programs)
-    env = {**site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_KEY_FILE": os.fspath(site.path / "borg.key")}
-    subprocess.run([BORG, "init", "--encryption=keyfile-blake2", site.vault], env=env, check=True, capture_output=True)
+    site.write({"shop": small_database}, targets=targets, extra_yaml=programs)
     site.run("backup")
     restore = ("restore", f"--recovery-key={create_recovery_key(site)}", "--to=spare")
-    (site.path / "borg.key").unlink()
 
     blank = new_machine()
     assert "/opt/programs" in blank.run(*restore, expect=2).err

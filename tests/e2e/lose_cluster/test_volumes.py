@@ -115,12 +115,12 @@ def render_config(lab: dict[str, Any], network: str) -> str:
         "vaults": {
             name: {"url": name, "passphrase": {"file": "passphrase"}} for name in ("databases", "cluster", "offsite")
         },
-        "volumes": [{"namespace": "files", "labels": {"backup": "files"}, **vaults}],
+        "volumes": [{"namespace": "files", **vaults}],
         "databases": [{"workload": "files/postgres", "vaults": ["databases", "offsite"]}],
         "command_sources": [
-            {"workload": "files/mariadb", "preset": "mariadb", **vaults},
-            {"workload": "files/redis", "preset": "redis", **vaults},
-            {"workload": "files/client", "commands": commands, **vaults},
+            {"workload": "files/mariadb", "preset": "mariadb"},
+            {"workload": "files/redis", "preset": "redis"},
+            {"workload": "files/client", "commands": commands},
         ],
         "targets": {"live": live, **targets},
     }

@@ -106,11 +106,3 @@ def test_missing_secret_fails_only_its_database(
     hidden.rename(site.path / "to-0.dsn")
     site.run(*item["retry"].split()[1:])
     assert [count(site, name) for name in spare.values()] == [100, 100]
-
-
-@pytest.mark.hours
-def test_oversized_source_fails_alone(site: Site, database: Callable[..., str]) -> None:
-    large = database("create table item as select repeat('x', 100000) from generate_series(1, 1000)")
-    site.write({"blog": large, "shop": database(ROWS)}, extra_yaml="max_source_gb: 0.01")
-    assert "database/blog: stopped after 0.01 GB" in site.run("backup", expect=3).err
-    site.run("extract", "--only", "database/shop", "--output", "out")

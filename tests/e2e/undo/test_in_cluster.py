@@ -163,7 +163,7 @@ def test_names_of_find_work_in_other_commands(wiki: LiveWiki, tmp_path: Path) ->
         assert content in file.read_text()
     assert find_items(wiki.site, "database/articles", PlainReporter()).items[0].name == "database/wiki/db/articles"
     assert "theme" in format_item(wiki.site, "latest", "wiki/configmap/settings", PlainReporter()).text
-    assert len(list_files(wiki.site, "latest", "wiki/pages:uploads/a.png", ".", PlainReporter()).files) == 1
+    assert len(list_files(wiki.site, "latest", "wiki/pages:uploads/a.png", PlainReporter()).files) == 1
 
 
 def test_restore_overwrites_nothing_and_offers_no_resume(wiki: LiveWiki) -> None:

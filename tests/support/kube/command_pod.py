@@ -96,7 +96,7 @@ class CommandPod:
         return result.stdout.strip()
 
     def source(self, **settings: Any) -> CommandSource:
-        return CommandSource(CommandSourceConfig(workload="shop/db", **settings), cast("Any", self))
+        return CommandSource(CommandSourceConfig(workload="shop/db", **settings), cast("Any", self), ["cluster"])
 
     def back_up(self, **settings: Any) -> SourceEntry:
         self.vault = MemoryVault("cluster")

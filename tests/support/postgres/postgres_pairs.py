@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -36,11 +35,6 @@ class PostgresPair:
         """The primary's pod."""
         return str(cluster_status(self.lab, self.name, self.namespace)["currentPrimary"])
 
-    @property
-    def replica(self) -> str:
-        """The replica's pod."""
-        return f"{self.name}-{'2' if self.primary.endswith('1') else '1'}"
-
     def sql(self, database: str, *statements: str) -> str:
         quoted = database.replace("\\", "\\\\").replace("'", "\\'")
         conninfo = f"dbname='{quoted}'"
@@ -60,14 +54,6 @@ class PostgresPair:
 
     def is_being_dumped(self, pod: str) -> bool:
         return any(line.lstrip().startswith("pg_dump ") for line in self.processes(pod))
-
-    def evict(self, pod: str) -> None:
-        """Evict a pod through the API, as a node drain does."""
-        metadata = {"name": pod, "namespace": self.namespace}
-        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
-        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction"
-        result = kubectl(self.lab, "create", "--raw", path, "-f", "-", stdin=json.dumps(eviction))
-        assert result.status == 0, result.err
 
 
 @contextmanager

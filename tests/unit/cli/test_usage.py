@@ -86,7 +86,6 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
         ("rehearse", "--k3s", "v1.35.0+k3s1", "--plan"),
         ("accept", "replaced/cluster", "shrinkage"),
         ("points", "show", "--files", "a", "--object", "b"),
-        ("points", "show", "--path", "a"),
         ("extract", "--mode", "etcd", "--output", "a"),
         ("runbook", "nonsense"),
         ("verify", "a", "b"),

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.cnpg import PostgresInstance, choose_instance, ready_instances
+from drkit.cluster.cnpg import PostgresInstance, choose_primary, ready_instances
 from drkit.cluster.sql.session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
 from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import PostgresView
@@ -23,17 +23,11 @@ def views(found: dict[str, Any], pods: list[dict[str, Any]]) -> tuple[PostgresVi
     return PostgresView.of(found), [PodView.of(document) for document in pods]
 
 
-def test_primary_is_read_unless_a_requested_replica_is_ready() -> None:
+def test_primary_is_chosen() -> None:
     pods = [pod("main-db-1"), pod("main-db-2", ready=False), pod("main-db-3"), pod("main-db-1-initdb-x")]
-    assert choose_instance(MAIN, *views(cluster(), pods), "primary") == PostgresInstance(
+    assert choose_primary(MAIN, *views(cluster(), pods)) == PostgresInstance(
         MAIN, "main-db-1", "primary", "containerd://main-db-1"
     )
-    assert choose_instance(MAIN, *views(cluster(), pods), "replica") == PostgresInstance(
-        MAIN, "main-db-3", "replica", "containerd://main-db-3"
-    )
-    fallback = choose_instance(MAIN, *views(cluster(), pods[:2]), "replica")
-    assert isinstance(fallback, PostgresInstance)
-    assert fallback.role == "primary"
 
 
 def test_chosen_instance_stays_valid_when_another_becomes_ready() -> None:
@@ -57,7 +51,7 @@ def test_chosen_instance_stays_valid_when_another_becomes_ready() -> None:
     ],
 )
 def test_no_instance_is_chosen_during_failover(found: dict[str, Any], pods: list[dict[str, Any]], message: str) -> None:
-    assert message in str(choose_instance(MAIN, *views(found, pods), "primary"))
+    assert message in str(choose_primary(MAIN, *views(found, pods)))
 
 
 def test_only_queries_are_wrapped_to_return_json() -> None:

@@ -120,7 +120,7 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
         ("vaults: {db: {url: v, passphrase: {env: X}}}\n", "1:1", "a source that goes to vault db"),
         (MINIMAL + "cluster: {vaults: [cluster, away]}\n", "1:1", "a vault away under vaults"),
         (MINIMAL + "volumes: [{claim: uploads}]\n", "3:12: volumes.0.claim", "expected"),
-        (MINIMAL + "volumes: [{labels: {a: b}}]\n", "3:11: volumes.0", "{claim: NAMESPACE/NAME}"),
+        (MINIMAL + "volumes: [{exclude: [a]}]\n", "3:11: volumes.0", "{claim: NAMESPACE/NAME}"),
         (MINIMAL + "volumes: [{claim: a/b, exclude: [./x]}]\n", "3:34: volumes.0.exclude.0", "such as cache"),
         (MINIMAL + "cluster: {vaults: []}\n", "3:11: cluster.vaults", "at least 1"),
         (

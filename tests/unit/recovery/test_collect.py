@@ -26,7 +26,7 @@ vaults:
   # the box
   cluster:   {url: "ssh://u1@box.example:23/./k3s", passphrase: {file: /etc/drkit/passphrase},
               ssh: {key: box, space_key: volumes}}
-  databases: {url: vault, passphrase: {command: [pass, show, vault]}, key_file: borg.key}
+  databases: {url: vault, passphrase: {command: [pass, show, vault]}}
 databases:
   - {name: billing, dsn: {env: BILLING_DSN}}   # the second
 targets:
@@ -55,7 +55,6 @@ def test_every_secret_and_file_in_the_configuration_is_found() -> None:
         "vaults.cluster.ssh.key",
         "vaults.cluster.ssh.space_key",
         "vaults.databases.passphrase",
-        "vaults.databases.key_file",
         "signing_key",
         "databases.0.dsn",
         "targets.new one.token",

@@ -47,32 +47,32 @@ spec:
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {namespace: files, name: uploads, labels: {backup: files}}
+metadata: {namespace: files, name: uploads}
 spec: {storageClassName: local-path, accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {namespace: files, name: static, labels: {backup: files}}
+metadata: {namespace: files, name: static}
 spec: {storageClassName: manual, accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {namespace: files, name: surviving, labels: {backup: files}}
+metadata: {namespace: files, name: surviving}
 spec: {storageClassName: hcloud-volumes, accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {namespace: files, name: deleted, labels: {backup: files}}
+metadata: {namespace: files, name: deleted}
 spec: {storageClassName: hcloud-volumes, accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {namespace: files, name: idle, labels: {backup: files}}
+metadata: {namespace: files, name: idle}
 spec: {storageClassName: hcloud-volumes, accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {namespace: files, name: notes, labels: {backup: files}}
+metadata: {namespace: files, name: notes}
 spec: {storageClassName: hcloud-volumes, accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
 ---
 apiVersion: apps/v1

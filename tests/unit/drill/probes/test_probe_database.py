@@ -28,7 +28,7 @@ def test_drill_creates_and_drops_only_its_own_database(
     postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "drkit.cluster.cnpg.wait_for_instance", lambda *_: PostgresInstance(MAIN, "main-db-1", "primary", "")
+        "drkit.cluster.cnpg.wait_for_primary", lambda *_: PostgresInstance(MAIN, "main-db-1", "primary", "")
     )
     kube = cast("KubeClient", LocalPod(postgres, lab_directory / "postgres"))
     before = databases(postgres)
@@ -52,7 +52,7 @@ def test_leftover_database_and_role_are_removed_once(
     postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = PostgresInstance(MAIN, "main-db-1", "primary", "")
-    for name, value in (("wait_for_instance", primary), ("current_primary", primary), ("list_clusters", [MAIN])):
+    for name, value in (("wait_for_primary", primary), ("current_primary", primary), ("list_clusters", [MAIN])):
         monkeypatch.setattr(f"drkit.cluster.cnpg.{name}", lambda *_, value=value: value)
     kube = cast("KubeClient", LocalPod(postgres, lab_directory / "postgres"))
     before = databases(postgres)

@@ -72,11 +72,11 @@ def test_entry_that_names_a_claim_wins_over_every_exception() -> None:
 def test_options_come_from_entries_and_annotations() -> None:
     hooks = {"drkit.dev/before-backup": "pause", "drkit.dev/after-backup": "resume"}
     objects = [
-        claim("shop/data", annotations={"drkit.dev/exclude": "cache, ../other\n**/*.tmp"}, labels={"size": "large"}),
+        claim("shop/data", annotations={"drkit.dev/exclude": "cache, ../other\n**/*.tmp"}),
         claim("shop/plain", annotations=hooks),
         web(annotations={"drkit.dev/backup": "stop", **hooks}),
     ]
-    entries = [{"namespace": "shop", "labels": {"size": "large"}, "exclude": ["previews"], "vaults": ["databases"]}]
+    entries = [{"claim": "shop/data", "exclude": ["previews"], "vaults": ["databases"]}]
     call = discovery(*objects, volumes=[*entries, {"claim": "shop/mistyped"}])
 
     data, plain = claim_sources(call)

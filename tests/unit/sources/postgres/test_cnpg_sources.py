@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.cluster.cnpg import PostgresInstance, wait_for_instance
+from drkit.cluster.cnpg import PostgresInstance, wait_for_primary
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.errors import KubeUnreachable, SourceFailed, SourceInterrupted
 from drkit.common.retries import Backoff
@@ -79,24 +79,17 @@ def test_restarting_api_is_awaited() -> None:
     """Restarting the only k3s server takes the API down for half a minute."""
     api = FakeKube()
     api.silent = 10
-    found = wait_for_instance(cast("KubeClient", api), MAIN, "primary")
+    found = wait_for_primary(cast("KubeClient", api), MAIN)
     assert found == PostgresInstance(MAIN, "main-db-1", "primary", "containerd://main-db-1")
 
 
 class FakeDump:
-    """A dump that is canceled if it runs on a replica."""
-
-    def __init__(self, pod: str) -> None:
-        self.pod = pod
-
     def fileno(self) -> int:
         return -1
 
     def abort(self) -> None: ...
 
-    def finish(self) -> None:
-        if self.pod != "main-db-1":
-            raise SourceFailed("pg_dump: error: canceling statement due to conflict with recovery")
+    def finish(self) -> None: ...
 
     def details(self) -> dict[str, Any]:
         return {}
@@ -108,40 +101,19 @@ def dumps(monkeypatch: pytest.MonkeyPatch) -> None:
 
     @contextmanager
     def dumping(server: DatabaseInPod, *, checksums: bool) -> Iterator[FakeDump]:
-        yield FakeDump(server.pod)
+        yield FakeDump()
 
     monkeypatch.setattr(cnpg_databases, "open_dump", dumping)
 
 
 def source(api: FakeKube) -> cnpg_databases.CnpgDatabaseSource:
-    """Return a source that prefers a replica."""
     name = "database/postgres/main-db/shop"
-    return cnpg_databases.CnpgDatabaseSource(
-        name, cast("KubeClient", api), MAIN, "shop", "replica", content_checksums=False
-    )
-
-
-@pytest.mark.usefixtures("dumps")
-def test_dump_canceled_by_a_replica_is_retried_on_the_primary() -> None:
-    """A recovery conflict would cancel a long dump on the replica every time."""
-    shop = source(FakeKube('{"position":"0/1","unlogged":false}'))
-    with shop.open() as stream, pytest.raises(SourceInterrupted, match="main-db-2, a replica, cancelled"):
-        stream.finish()
-    with shop.open() as stream:
-        stream.finish()
-        assert stream.details()["instance"] == {"pod": "main-db-1", "role": "primary"}
-
-
-@pytest.mark.usefixtures("dumps")
-def test_unlogged_tables_are_dumped_from_the_primary() -> None:
-    """Replicas do not have their rows."""
-    with source(FakeKube('{"position":"0/1","unlogged":true}')).open() as stream:
-        assert stream.details()["instance"]["role"] == "primary"
+    return cnpg_databases.CnpgDatabaseSource(name, cast("KubeClient", api), MAIN, "shop", content_checksums=False)
 
 
 @pytest.mark.usefixtures("dumps")
 def test_dump_survives_an_unready_pod_but_not_a_terminated_container() -> None:
-    api = FakeKube('{"position":"0/1","unlogged":true}')
+    api = FakeKube()
     with source(api).open() as stream:
         api.ready = False
         stream.finish()

@@ -191,7 +191,7 @@ _KEEP = st.builds(
     within=st.sampled_from([0, "3d"]),
     daily=st.integers(0, 3),
     weekly=st.integers(1, 3),
-    yearly=st.integers(0, 2),
+    monthly=st.integers(0, 2),
 )
 
 

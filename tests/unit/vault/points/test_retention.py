@@ -20,7 +20,7 @@ from drkit.vault.points.model import Point
 from tests.support.builders import NOON, failed, point, source
 from tests.support.vault.retention import only_periods
 
-RULES = ("hourly", "daily", "weekly", "monthly", "yearly")
+RULES = ("daily", "weekly", "monthly")
 _AGES = st.lists(st.integers(0, 900 * 24), min_size=1, max_size=40, unique=True)
 _KEEP = st.fixed_dictionaries({rule: st.integers(0, 6) for rule in RULES}).filter(lambda keep: any(keep.values()))
 
