@@ -20,7 +20,7 @@ def sources_in_cluster(kind: str, call: DiscoveryCall, api: KubeClient) -> list[
         case "volumes":
             return volume_sources(call)
         case "command":
-            return [CommandSource(entry, api) for entry in known_databases(call).commands]
+            return [CommandSource(entry, api, call.config.cluster.vaults) for entry in known_databases(call).commands]
         case "database":
             known = known_databases(call)
             in_pods = pod_sources(call.config, api, known.postgres)
