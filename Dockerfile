@@ -51,8 +51,9 @@ FROM builder AS node-runtime
 WORKDIR /src
 COPY drkit/__init__.py ./drkit/
 COPY drkit/common/__init__.py drkit/common/errors.py ./drkit/common/
-COPY drkit/node_runtime ./drkit/node_runtime
-RUN python3 -m drkit.node_runtime /node-runtime
+COPY drkit/cluster/__init__.py ./drkit/cluster/
+COPY drkit/cluster/node_runtime ./drkit/cluster/node_runtime
+RUN python3 -m drkit.cluster.node_runtime /node-runtime
 
 FROM libraries AS package
 COPY pyproject.toml README.md LICENSE ./

@@ -22,6 +22,9 @@ from bench.console_pages import write_history
 from bench.meter import Program
 from bench.testbed import PASSPHRASE, Testbed
 from drkit.backup.create_point import create_point
+from drkit.backup.recovery_key.addresses import vault_address
+from drkit.backup.recovery_key.key import RecoveryKey, generate_secret, write_record
+from drkit.backup.recovery_key.publish import Effort, publish
 from drkit.backup.transfer_sources import start_transfers
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
@@ -29,11 +32,8 @@ from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
-from drkit.interfaces.linked_source import TransferredSource
-from drkit.interfaces.source import Source
-from drkit.recovery.addresses import vault_address
-from drkit.recovery.key import RecoveryKey, generate_secret, write_record
-from drkit.recovery.publish import Effort, publish
+from drkit.sources.interfaces.linked_source import TransferredSource
+from drkit.sources.interfaces.source import Source
 from drkit.sources.volumes.source import ClaimSource
 from drkit.vault.site import Site, open_site
 from drkit_lab.hetzner_api.http_server import serve_api

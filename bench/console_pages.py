@@ -20,10 +20,10 @@ import urllib3
 from bench.backup_tools import Drkit, run
 from bench.figures import SECONDS, Figure, Results
 from bench.testbed import TINY, Testbed
+from drkit.availability.drill.history import drills_dir
 from drkit.backup.source_history import SourceEvent, record_event
 from drkit.common.errors import DrkitError
 from drkit.common.waiting import poll
-from drkit.drill.history import drills_dir
 from tests.support.console import read_link, write_drills
 
 CASE = "console"

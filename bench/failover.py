@@ -20,15 +20,21 @@ from pathlib import Path
 
 from bench.backup_tools import ROOT
 from bench.labs import DRKIT
-from drkit.audit.failover.drills import SCENARIOS, STALL, FailoverDrills, last_drills
-from drkit.audit.failover.report import FailoverReport, FailoverRun, describe_runs, render_picture, render_result
-from drkit.audit.failover.run import open_cluster
-from drkit.audit.rules.postgres_availability import is_operator
+from drkit.availability.audit.failover.drills import SCENARIOS, STALL, FailoverDrills, last_drills
+from drkit.availability.audit.failover.report import (
+    FailoverReport,
+    FailoverRun,
+    describe_runs,
+    render_picture,
+    render_result,
+)
+from drkit.availability.audit.failover.run import open_cluster
+from drkit.availability.audit.rules.postgres_availability import is_operator
+from drkit.availability.drill.target_cluster import DrillCluster
 from drkit.cluster.views.workloads import DeploymentView
 from drkit.common.progress import PlainReporter
 from drkit.common.values import from_document, to_document
 from drkit.config.loader import load_config, update_config
-from drkit.drill.target_cluster import DrillCluster
 from drkit_lab.short_scenarios import shorten_scenario
 
 _RESULT = "bench/results/failover.json"

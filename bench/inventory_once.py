@@ -10,7 +10,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.config.model import Config
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.kinds import discover_kind, find_kind, record_inventory, report_inventory
 
 

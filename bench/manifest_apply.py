@@ -17,9 +17,9 @@ from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, Figure, Results
 from bench.labs import temporary_control_plane
 from bench.meter import Measurement, Program
 from bench.testbed import Testbed
+from drkit.cluster.kube.resources import TypedObject
 from drkit.common.errors import DrkitError
 from drkit.sources.objects import read_export
-from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
 from drkit_lab.control_plane import ControlPlane
 

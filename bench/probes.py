@@ -21,12 +21,9 @@ from bench.backup_tools import ROOT
 from bench.figures import Figure, Results
 from bench.probe_targets import NAME
 from bench.testbed import Testbed
-from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
-from drkit.common import process
-from drkit.common.errors import DrkitError
-from drkit.drill.probes.database import DATABASE, SETUP_STATEMENTS
-from drkit.drill.probes.prober import start_prober
-from drkit.drill.probes.prober_config import (
+from drkit.availability.drill.probes.database import DATABASE, SETUP_STATEMENTS
+from drkit.availability.drill.probes.prober import start_prober
+from drkit.availability.drill.probes.prober_config import (
     AnyRequest,
     ConfiguredProbe,
     ControlRequest,
@@ -37,8 +34,11 @@ from drkit.drill.probes.prober_config import (
     SqlRequest,
     TcpRequest,
 )
-from drkit.drill.record import OK, ProbeResult, ProberUsage, Recorder, read_record
-from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
+from drkit.availability.drill.record import OK, ProbeResult, ProberUsage, Recorder, read_record
+from drkit.availability.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
+from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.common import process
+from drkit.common.errors import DrkitError
 
 CASE = "probes"
 _INTERVAL_SECONDS = 0.02

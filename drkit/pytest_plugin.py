@@ -88,7 +88,7 @@ def _require_permission(config_file: Path | None, pytestconfig: pytest.Config, p
     from drkit.common.config_location import find_config
     from drkit.common.errors import DrkitError
     from drkit.config.loader import load_config
-    from drkit.providers.plugins import is_disposable
+    from drkit.target.providers.plugins import is_disposable
 
     try:
         file = find_config(config_file)

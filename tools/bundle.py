@@ -16,11 +16,11 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from drkit.cluster.node_runtime.archive import ARCHITECTURES, PYTHON, PYTHON_AND_BORG
+from drkit.cluster.node_runtime.debian_mirror import MIRROR_VARIABLE
+from drkit.cluster.node_runtime.debian_packages import PackedFile, launcher, unpack_programs, write_file
 from drkit.common.certificate_authorities import SYSTEM_FILES
 from drkit.common.errors import DrkitError, SourceFailed
-from drkit.node_runtime.archive import ARCHITECTURES, PYTHON, PYTHON_AND_BORG
-from drkit.node_runtime.debian_mirror import MIRROR_VARIABLE
-from drkit.node_runtime.debian_packages import PackedFile, launcher, unpack_programs, write_file
 
 _ROOT = Path(__file__).parents[1]
 _PACKAGES = (

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from drkit.drill.scenario_model import Scenario
+from drkit.availability.drill.scenario_model import Scenario
 
 SCHEMA_FILE = Path(__file__).parent.parent / "chaos/scenario.schema.json"
 

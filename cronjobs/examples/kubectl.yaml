@@ -344,7 +344,7 @@ spec:
         - name: console
           image: "drkit:0.1.0"
           imagePullPolicy: Never
-          command: [python, -I, -m, drkit.web.server, "{\"cluster\":\"docfast\",\"directory\":\"/var/lib/drkit/console\",\"has_own_container\":true,\"port\":8470}"]
+          command: [python, -I, -m, drkit.service.console.server, "{\"cluster\":\"docfast\",\"directory\":\"/var/lib/drkit/console\",\"has_own_container\":true,\"port\":8470}"]
           resources:
             requests: {cpu: 5m, memory: 16Mi} # it needs 80 MB more after its first visitor
             limits: {memory: 512Mi}

@@ -127,7 +127,7 @@ volumes:
 - name: console
   image: {{ quote .Values.kubernetes.image }}
   imagePullPolicy: {{ contains "/" .Values.kubernetes.image | ternary "IfNotPresent" "Never" }}
-  command: [python, -I, -m, drkit.web.server, {{ toJson $arguments | quote }}]
+  command: [python, -I, -m, drkit.service.console.server, {{ toJson $arguments | quote }}]
   resources:
     requests: {cpu: 5m, memory: 16Mi} # it needs 80 MB more after its first visitor
     limits: {memory: 512Mi}

@@ -22,9 +22,9 @@ from drkit.api.results import (
     StatusResult,
     UndoResult,
 )
+from drkit.availability.drill.verdict import EXCEEDED, EXIT_CODES, LOST
 from drkit.common.errors import NOT_SAFE, NoSuchPoint, PreflightFailed
 from drkit.common.values import from_document
-from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST
 
 ConfigFile = str | Path | None
 """None searches for ``drkit.yaml`` as the command line does."""

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from drkit.api.errors import NotMeasured
 from drkit.api.results import Document, Result
-from drkit.drill.resolved_scenario import CONTROL
-from drkit.drill.verdict import ProbeSeries, Verdict
+from drkit.availability.drill.resolved_scenario import CONTROL
+from drkit.availability.drill.verdict import ProbeSeries, Verdict
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,8 +17,8 @@ from drkit.cli.main import prepare_process
 from drkit.cluster.sql.connection import Dsn
 from drkit.common.errors import UsageError
 from drkit.common.values import to_document
-from drkit.interfaces.source_kind import VerifyCall
 from drkit.restore.open_backups import Backups, open_backups
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.kind import Databases
 from drkit.sources.postgres.verify_dump import usable_database
 from drkit.sources.selectors import expand_selector, known_sources

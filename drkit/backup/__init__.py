@@ -1,4 +1,4 @@
-"""Backup: store sources in vaults, and seal them as a recovery point.
+"""Making backups, and all that keeps them usable: verification, retention, locked copies and the recovery key.
 
 Start at ``run.py`` and ``create_point.py``. ``docs/design/architecture.md`` follows a backup through the other files.
 """

@@ -26,6 +26,7 @@ from drkit.backup import prepare_vaults, sealing
 from drkit.backup.descriptor_budget import make_room
 from drkit.backup.linked_repositories import unsealed_transfers
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
+from drkit.backup.recovery_key.publish import published_number
 from drkit.backup.review_point import PointReview, review_point
 from drkit.backup.sealing import Seal
 from drkit.backup.store_sources import VaultWriter
@@ -39,10 +40,9 @@ from drkit.common.state import remove_orphans
 from drkit.common.text_format import first_lines, shorten
 from drkit.config.cluster_identity import expected_uid
 from drkit.config.model import Config
-from drkit.interfaces.linked_source import LinkedSource
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import InventoryReport
-from drkit.recovery.publish import published_number
+from drkit.sources.interfaces.linked_source import LinkedSource
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import InventoryReport
 from drkit.vault.base import VaultListing
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry

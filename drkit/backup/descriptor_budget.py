@@ -17,7 +17,7 @@ from typing import Any
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.common.text_format import format_size
 from drkit.common.values import to_document
-from drkit.interfaces.source import Source
+from drkit.sources.interfaces.source import Source
 from drkit.sources.kinds import kind_of
 from drkit.vault.points.descriptor import (
     FAILED,

@@ -25,7 +25,7 @@ from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import first_lines
 from drkit.common.values import Timestamp
-from drkit.interfaces.linked_source import RepositoryShare
+from drkit.sources.interfaces.linked_source import RepositoryShare
 from drkit.vault.base import Vault
 from drkit.vault.local_state import acquire_vault_lock, forget_linked, record_path, written_repositories
 from drkit.vault.points import archive_names

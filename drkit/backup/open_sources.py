@@ -32,9 +32,9 @@ from drkit.common import process
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.isolated_work import run_isolated
-from drkit.common.watchdog import Watchdog
+from drkit.common.stall_timer import StallTimer
 from drkit.config.model import Config
-from drkit.interfaces.source import Source
+from drkit.sources.interfaces.source import Source
 from drkit.sources.kinds import kind_of
 
 SMALL_SOURCE_BYTES = 8 * 1024**2
@@ -66,7 +66,7 @@ class SourceReader:
     """
 
     def __init__(self, source: Source, config: Config) -> None:
-        self.watchdog = Watchdog(config.stall_timeout)
+        self.stall_timer = StallTimer(config.stall_timeout)
         self.details: dict[str, Any] = {}
         """Valid after ``finish``."""
 
@@ -82,7 +82,7 @@ class SourceReader:
     def _open_and_read_head(self) -> bytes:
         with ExitStack() as stack:
             self._stream = stack.enter_context(self._source.open())
-            self.watchdog.note_progress()
+            self.stall_timer.note_progress()
 
             readable = select.poll()
             readable.register(self.fileno(), select.POLLIN)
@@ -112,7 +112,7 @@ class SourceReader:
                 final=True,
             )
 
-        self.watchdog.note_progress(max(0, size - self._size))
+        self.stall_timer.note_progress(max(0, size - self._size))
         self._size = size
 
     def fileno(self) -> int:
@@ -121,7 +121,7 @@ class SourceReader:
     def finish(self) -> None:
         """Raise ``SourceFailed`` unless the data is complete, and its details are fit for the descriptor."""
         credited_bytes = min(self._size, _MAX_CREDITED_BYTES)
-        self.watchdog.seconds = self._config.stall_seconds(credited_bytes)
+        self.stall_timer.seconds = self._config.stall_seconds(credited_bytes)
         self._run(self._stream.finish)
 
         self.details = self._run(self._stream.details)
@@ -130,13 +130,13 @@ class SourceReader:
     def close(self) -> None:
         """Release the source. Data that is complete stays valid even if that fails."""
         try:
-            run_isolated(Watchdog(self._config.stall_timeout), self._resources.close)
+            run_isolated(StallTimer(self._config.stall_timeout), self._resources.close)
         except DrkitError:
-            self.watchdog.cancel()
+            self.stall_timer.cancel()
 
     def _run(self, work: Callable[[], T]) -> T:
         try:
-            return run_isolated(self.watchdog, work)
+            return run_isolated(self.stall_timer, work)
         except SourceFailed:
             raise
         except DrkitError as error:
@@ -251,7 +251,7 @@ class SourceOpener:
         self._closed.set()
         for position in (*self._prefetched, *self._ahead):
             if reader := self._readers.get(self._sources[position].name):
-                reader.watchdog.cancel()
+                reader.stall_timer.cancel()
 
         self._ahead_pool.shutdown(cancel_futures=True)
         self._pool.shutdown()

@@ -24,7 +24,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.config.model import Config
-from drkit.interfaces.source_kind import Counts
+from drkit.sources.interfaces.source_kind import Counts
 from drkit.sources.kinds import expected_sources, kind_of
 from drkit.vault.base import Vault
 from drkit.vault.local_state import record_path

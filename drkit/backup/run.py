@@ -16,23 +16,23 @@ from dataclasses import dataclass
 
 from pydantic import computed_field
 
+from drkit.backup.browse.inspect_points import PublicDescriptor, public_descriptor
 from drkit.backup.create_point import BackupOutcome, ManualBackup, create_point
 from drkit.backup.new_sources import announce_new_sources
+from drkit.backup.recovery_key.publish import keep_published
 from drkit.backup.source_history import SourceEvent, backup_event, record_event
-from drkit.browse.inspect_points import PublicDescriptor, public_descriptor
 from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, SourceFailed
 from drkit.common.findings import Finding
 from drkit.common.isolated_work import run_isolated
 from drkit.common.progress import Confirm, Reporter
+from drkit.common.stall_timer import StallTimer
 from drkit.common.values import Value
-from drkit.common.watchdog import Watchdog
 from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES
-from drkit.interfaces.continuous_archive import StreamBackup
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport, start_discovery
-from drkit.recovery.publish import keep_published
+from drkit.sources.interfaces.continuous_archive import StreamBackup
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall, InventoryReport, start_discovery
 from drkit.sources.kinds import (
     allow_writes,
     continuous_archives,
@@ -186,7 +186,7 @@ def _describe_cluster(discovery: DiscoveryCall, available: Iterable[Source], sco
         return report_inventory(discovery, [source.name for source in available])
 
     try:
-        return run_isolated(Watchdog(discovery.config.stall_timeout), describe)
+        return run_isolated(StallTimer(discovery.config.stall_timeout), describe)
     except SourceFailed as error:
         return InventoryReport(warnings=(f"cannot look for new volumes and databases: {error.message}",))
 

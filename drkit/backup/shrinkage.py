@@ -12,7 +12,7 @@ from fnmatch import fnmatchcase
 
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated, printable, shorten
-from drkit.interfaces.source_kind import Counts
+from drkit.sources.interfaces.source_kind import Counts
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.vault.points.descriptor import Shrinkage, SourceEntry
 from drkit.vault.points.model import Point

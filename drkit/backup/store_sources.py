@@ -41,8 +41,8 @@ from drkit.common.progress import Reporter, Task, unexpected_error
 from drkit.common.retries import Backoff, retry
 from drkit.common.text_format import first_lines, join_truncated, shorten
 from drkit.config.model import Config
-from drkit.interfaces.linked_source import TransferredSource
-from drkit.interfaces.source import Details, DispensableSource, Source
+from drkit.sources.interfaces.linked_source import TransferredSource
+from drkit.sources.interfaces.source import Details, DispensableSource, Source
 from drkit.sources.kinds import kind_of
 from drkit.vault.base import StoredFiles, Vault
 from drkit.vault.local_state import missing_repository_error
@@ -248,7 +248,7 @@ class VaultWriter:
         store = partial(self.vault.store, name, stream, file_name=source.file_name, head=large.head, progress=progress)
         with closing(large.resources):
             try:
-                stored = stream.watchdog.run_here(store)
+                stored = stream.stall_timer.run_here(store)
             except VaultUnreachable:  # includes VaultConnectionLost
                 self._maybe_committed.add(name)
                 raise

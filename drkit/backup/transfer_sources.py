@@ -17,17 +17,17 @@ from functools import partial
 
 from drkit.backup.source_retries import source_backoff
 from drkit.backup.vault_space import VaultSpace
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository, SourceFailed, SourceInterrupted, VaultConnectionLost
 from drkit.common.isolated_work import run_isolated
 from drkit.common.phases import Phase
 from drkit.common.progress import Reporter, Task
 from drkit.common.retries import INTERRUPTION, Backoff, retry
+from drkit.common.stall_timer import StallTimer
 from drkit.common.waiting import poll
-from drkit.common.watchdog import Watchdog
-from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall, TransferredSource
-from drkit.interfaces.source import DispensableSource, Source, UnavailableSource
+from drkit.sources.interfaces.linked_source import LinkedSource, Transfer, TransferCall, TransferredSource
+from drkit.sources.interfaces.source import DispensableSource, Source, UnavailableSource
 from drkit.vault.connection_budget import OPEN_SLOTS
 from drkit.vault.local_state import acquire_vault_lock, missing_repository_error, written_repositories
 from drkit.vault.site import Site
@@ -195,7 +195,7 @@ class Transfers:
         )
 
         with acquire_vault_lock(repository, _label(source, vault), config.vaults[vault].lock_wait, self._reporter):
-            return run_isolated(Watchdog(config.stall_timeout), partial(source.transfer, call))
+            return run_isolated(StallTimer(config.stall_timeout), partial(source.transfer, call))
 
     @contextmanager
     def _wait_for_turn(self, machine: str) -> Iterator[None]:
@@ -218,7 +218,7 @@ class Transfers:
 @contextmanager
 def _acquired(semaphore: threading.Semaphore) -> Iterator[None]:
     """Hold a semaphore. The wait for it does not count as a stall, and polls so that a shutdown can end it."""
-    with watchdog.own_deadline():
+    with stall_timer.own_deadline():
         poll(partial(semaphore.acquire, blocking=False), seconds=float("inf"), interval=0.1)
 
     try:

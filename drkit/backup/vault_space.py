@@ -54,7 +54,7 @@ class VaultSpace:
 
 def _read_free_bytes(config: Config, vault: str) -> int | None:
     """Return the free space as measured, or else as Hetzner's API reports it; None if neither is possible."""
-    from drkit.providers.hetzner import storage_box  # noqa: PLC0415 - slow to import
+    from drkit.target.providers.hetzner import storage_box  # noqa: PLC0415 - slow to import
 
     settings = config.vaults[vault]
     try:

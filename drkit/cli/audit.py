@@ -24,7 +24,7 @@ from drkit.cli.common import (
 )
 
 if TYPE_CHECKING:
-    from drkit.audit.failover.run import FailoverRequest
+    from drkit.availability.audit.failover.run import FailoverRequest
 
 FINDINGS_EXIT_CODE = 23
 """The audit has found a risk, or ``harden --plan`` has found something to change."""
@@ -53,10 +53,10 @@ def audit(
     as_json: JsonOption = False,
 ) -> None:
     """Find single points of failure and slow failover settings."""
-    from drkit.audit import run as audit_run
-    from drkit.audit.history import record_audit
-    from drkit.audit.report import render_summary, render_text
-    from drkit.audit.rules.base import RISKS
+    from drkit.availability.audit import run as audit_run
+    from drkit.availability.audit.history import record_audit
+    from drkit.availability.audit.report import render_summary, render_text
+    from drkit.availability.audit.rules.base import RISKS
     from drkit.common.errors import UsageError
     from drkit.vault.site import open_site
 
@@ -98,7 +98,7 @@ def harden(
     Without options, apply what drkit.yaml declares and the cluster has lost. With --failover, run drills, change the
     settings that prolong the outage, and run the drills again.
     """
-    from drkit.audit.failover.run import FailoverRequest
+    from drkit.availability.audit.failover.run import FailoverRequest
     from drkit.common.errors import UsageError
     from drkit.config.time_formats import try_parse_duration
 
@@ -122,10 +122,10 @@ def harden(
 
 
 def _harden_failover(config_file: Path | None, request: FailoverRequest, confirmation: str, *, as_json: bool) -> None:
-    from drkit.audit.failover.report import render_plan, render_result
-    from drkit.audit.failover.run import harden_failover, open_cluster, preview_failover
+    from drkit.availability.audit.failover.report import render_plan, render_result
+    from drkit.availability.audit.failover.run import harden_failover, open_cluster, preview_failover
+    from drkit.availability.drill.verdict import EXIT_CODES
     from drkit.config.in_pod import UPDATE_HINT
-    from drkit.drill.verdict import EXIT_CODES
 
     with reporter() as progress:
         report = preview_failover(open_cluster(config_file, progress), request)
@@ -158,7 +158,7 @@ def _harden_failover(config_file: Path | None, request: FailoverRequest, confirm
 
 
 def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool, as_json: bool) -> None:
-    from drkit.audit.failover.run import open_cluster, revert_failover
+    from drkit.availability.audit.failover.run import open_cluster, revert_failover
     from drkit.common.config_location import find_config
     from drkit.common.text_format import printable
     from drkit.config.loader import load_config
@@ -193,7 +193,7 @@ def _update_pods(file: Path) -> None:
 
 
 def _apply_declared_patches(config_file: Path | None, *, plan: bool, as_json: bool) -> None:
-    from drkit.audit.harden import harden_cluster
+    from drkit.availability.audit.harden import harden_cluster
     from drkit.cluster.declared_patches import format_patch_results
     from drkit.vault.site import read_own_config
 

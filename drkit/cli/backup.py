@@ -29,9 +29,9 @@ from drkit.common.errors import UsageError
 from drkit.common.text_format import format_size, join_truncated, printable
 
 if TYPE_CHECKING:
+    from drkit.backup.browse.inspect_points import PublicDescriptor
     from drkit.backup.create_point import ManualBackup
     from drkit.backup.run import BackupReport
-    from drkit.browse.inspect_points import PublicDescriptor
 
 _MAX_NOTE_LENGTH = 200
 _MAX_NAMED = 5

@@ -69,7 +69,7 @@ def complete_modes() -> list[str]:
 
 def complete_scenarios(ctx: typer.Context) -> list[str]:
     """Return the built-in scenarios and the user's own."""
-    from drkit.drill.scenario_files import find_scenarios
+    from drkit.availability.drill.scenario_files import find_scenarios
 
     with suppress(DrkitError):
         return _safe_names(scenario.name for scenario in find_scenarios(_config_file(ctx)))
@@ -78,7 +78,7 @@ def complete_scenarios(ctx: typer.Context) -> list[str]:
 
 def complete_runbooks() -> list[str]:
     """Return the names of the runbooks."""
-    from drkit.audit.runbook_pages import load_pages
+    from drkit.availability.audit.runbook_pages import load_pages
 
     return _safe_names(page.situation for page in load_pages())
 

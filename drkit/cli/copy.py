@@ -20,7 +20,7 @@ from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.text_format import format_size
 
 if TYPE_CHECKING:
-    from drkit.copy.run import CopyReport
+    from drkit.backup.copies.run import CopyReport
 
 
 def add_to(app: typer.Typer) -> None:
@@ -44,7 +44,7 @@ def copy(
     Also copies the sealed keys, and the WAL and volumes if drkit.yaml asks for them. After an interruption, run it
     again to continue.
     """
-    from drkit.copy.run import CopyRequest, copy_backups
+    from drkit.backup.copies.run import CopyRequest, copy_backups
     from drkit.vault.site import open_site
 
     site = open_site(config_file, uses_records=True)

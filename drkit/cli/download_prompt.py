@@ -26,7 +26,7 @@ def offers_downloads(command: Callable[P, R]) -> Callable[P, R]:
         if kwargs.get("as_json") or kwargs.get("no_input") or not is_interactive():
             return command(*args, **kwargs)
 
-        from drkit.downloads.consent import asking_with
+        from drkit.sources.downloads.consent import asking_with
 
         with asking_with(_ask):
             return command(*args, **kwargs)

@@ -30,10 +30,10 @@ from drkit.common.errors import UsageError
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.drill.report.suite import SuiteResult
-    from drkit.drill.run_suite import DrillRequest
-    from drkit.drill.scenario_list import ListedScenario
-    from drkit.drill.verdict import Verdict
+    from drkit.availability.drill.report.suite import SuiteResult
+    from drkit.availability.drill.run_suite import DrillRequest
+    from drkit.availability.drill.scenario_list import ListedScenario
+    from drkit.availability.drill.verdict import Verdict
 
 
 VERDICT_EXIT_CODES = (20, 21, 22)
@@ -97,8 +97,8 @@ def list_drills(
 
 
 def _show_trend(scenario: str, *, as_json: bool) -> None:
-    from drkit.drill.history import report_trend
-    from drkit.drill.report.trend import render_trend
+    from drkit.availability.drill.history import report_trend
+    from drkit.availability.drill.report.trend import render_trend
 
     trend = report_trend(scenario)
     if as_json:
@@ -109,7 +109,7 @@ def _show_trend(scenario: str, *, as_json: bool) -> None:
 
 def _show_recorded_drill(record: Path | None, *, as_json: bool) -> None:
     """Judge a recorded drill again, and exit with the code of its verdict. None selects the newest drill."""
-    from drkit.drill.history import report_drill
+    from drkit.availability.drill.history import report_drill
 
     verdict = report_drill(record)
     if as_json:
@@ -121,7 +121,7 @@ def _show_recorded_drill(record: Path | None, *, as_json: bool) -> None:
 
 
 def _show_scenarios(config_file: Path | None, *, as_json: bool) -> None:
-    from drkit.drill.scenario_list import list_scenarios
+    from drkit.availability.drill.scenario_list import list_scenarios
 
     result = list_scenarios(config_file)
     if as_json:
@@ -171,7 +171,7 @@ def run(
 
     Faults are always reverted. Faults left by an earlier run are reverted first.
     """
-    from drkit.drill.run_suite import DrillRequest, run_suite
+    from drkit.availability.drill.run_suite import DrillRequest, run_suite
 
     request = DrillRequest(
         config_file=config_file,
@@ -197,9 +197,9 @@ def run(
 
 
 def _show_plan(request: DrillRequest, *, as_json: bool) -> None:
+    from drkit.availability.drill.report.suite import render_preview
+    from drkit.availability.drill.run_suite import preview_suite
     from drkit.common.errors import PreflightFailed
-    from drkit.drill.report.suite import render_preview
-    from drkit.drill.run_suite import preview_suite
 
     with reporter() as progress:
         preview = preview_suite(request, progress)
@@ -227,8 +227,8 @@ def record_baseline(
 
     Later drills exit with 20 only if an outage is longer by more than the spread between the runs.
     """
+    from drkit.availability.drill.baseline import accept_baseline
     from drkit.common.config_location import find_config
-    from drkit.drill.baseline import accept_baseline
     from drkit.vault.site import read_own_config
 
     forward_command(config_file)
@@ -255,7 +255,7 @@ def revert(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
 
     Covers the nodes, the provider and the Kubernetes API. Safe to run again.
     """
-    from drkit.drill.revert import revert_drills
+    from drkit.availability.drill.revert import revert_drills
 
     with reporter() as progress:
         result = revert_drills(config_file, progress)
@@ -275,7 +275,7 @@ def revert(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
 
 
 def _print_verdict(verdict: Verdict) -> None:
-    from drkit.drill.report.verdict_text import render_verdict, render_verdict_summary
+    from drkit.availability.drill.report.verdict_text import render_verdict, render_verdict_summary
 
     if is_verbose():
         print_lines(render_verdict(verdict))
@@ -287,7 +287,7 @@ def _print_verdict(verdict: Verdict) -> None:
 
 
 def _print_suite(result: SuiteResult) -> None:
-    from drkit.drill.report.suite import render_suite
+    from drkit.availability.drill.report.suite import render_suite
 
     for verdict in result.verdicts:
         _print_verdict(verdict)

@@ -101,14 +101,14 @@ def open_(
     The files are written unencrypted. A bucket needs $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY; on a terminal,
     drkit asks for them.
     """
+    from drkit.backup.recovery_key.commands import configured_commands
+    from drkit.backup.recovery_key.fetch import FetchRequest, fetch_configuration
+    from drkit.backup.recovery_key.install import install
+    from drkit.backup.recovery_key.key import Address
+    from drkit.backup.recovery_key.trial import require_not_rolled_back
     from drkit.cli.recovery_input import read_bucket_login, read_key
     from drkit.common.clock import SystemClock
     from drkit.common.user_time import parse_user_time
-    from drkit.recovery.commands import configured_commands
-    from drkit.recovery.fetch import FetchRequest, fetch_configuration
-    from drkit.recovery.install import install
-    from drkit.recovery.key import Address
-    from drkit.recovery.trial import require_not_rolled_back
 
     place = Address.parse(address) if address else None
     try:
@@ -160,9 +160,9 @@ def repair(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
 
     The sealed configuration has a copy of each. A repository that opens is not changed.
     """
-    from drkit.recovery import publish as publishing
-    from drkit.recovery.borg_keys import repair_borg_keys
-    from drkit.recovery.key import require_record
+    from drkit.backup.recovery_key import publish as publishing
+    from drkit.backup.recovery_key.borg_keys import repair_borg_keys
+    from drkit.backup.recovery_key.key import require_record
     from drkit.vault.site import open_site
 
     site = open_site(config_file)

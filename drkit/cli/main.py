@@ -108,4 +108,4 @@ def prepare_process() -> None:
         stream.reconfigure(errors="replace")  # type: ignore[union-attr]  # both are text files
 
     trust_machine_authorities()
-    shutdown.start_watchdog()
+    shutdown.start_exit_timer()

@@ -30,10 +30,10 @@ from drkit.common.errors import NoSuchPoint, UsageError, WrongKey
 from drkit.common.text_format import format_size, printable, printable_message
 
 if TYPE_CHECKING:
-    from drkit.browse.find_items import FoundItem
-    from drkit.browse.inspect_points import ListedPoint, PointList, ShownPoint
-    from drkit.interfaces.continuous_archive import ContinuousStatus
-    from drkit.interfaces.source_kind import PointDifference
+    from drkit.backup.browse.find_items import FoundItem
+    from drkit.backup.browse.inspect_points import ListedPoint, PointList, ShownPoint
+    from drkit.sources.interfaces.continuous_archive import ContinuousStatus
+    from drkit.sources.interfaces.source_kind import PointDifference
     from drkit.vault.points.descriptor import SourceEntry
     from drkit.vault.site import Site
 
@@ -81,7 +81,7 @@ def _show_catalog(config_file: Path | None, from_vault: str = "", *, as_json: bo
 
     site = _open_for_reading(config_file)
     with site.reading_ahead(from_vault):
-        from drkit.browse import inspect_points
+        from drkit.backup.browse import inspect_points
 
     listing = inspect_points.list_points(site, reporter(), from_vault)
     if as_json:
@@ -177,7 +177,7 @@ def show(
 
     With --object or --files, latest means the newest backup of that source. The values of a Secret are masked.
     """
-    from drkit.browse.inspect_points import show_point
+    from drkit.backup.browse.inspect_points import show_point
 
     if object_name and volume:
         raise UsageError("expected either --object or --files")
@@ -194,7 +194,7 @@ def show(
 
 
 def _show_object(site: Site, point: str, name: str, *, as_json: bool) -> None:
-    from drkit.browse.read_backup import format_item
+    from drkit.backup.browse.read_backup import format_item
 
     item = format_item(site, point, name, reporter())
     if as_json:
@@ -204,7 +204,7 @@ def _show_object(site: Site, point: str, name: str, *, as_json: bool) -> None:
 
 
 def _show_files(site: Site, point: str, volume: str, *, as_json: bool) -> None:
-    from drkit.browse.read_backup import list_files
+    from drkit.backup.browse.read_backup import list_files
 
     listing = list_files(site, point, volume, reporter())
     if as_json:
@@ -265,7 +265,7 @@ def diff(
 
     Compares objects and their fields, tables and row counts, files, versions and machines.
     """
-    from drkit.browse.diff_points import diff_points
+    from drkit.backup.browse.diff_points import diff_points
 
     with reporter() as progress:
         result = diff_points(_open_for_reading(config_file), old, new, progress)
@@ -311,7 +311,7 @@ def drop(
     Use it for a point that a wrong clock dated in the future. The only complete or verified backup of a source is never
     deleted. Other machines that know the point report it as missing until you run drkit accept there.
     """
-    from drkit.prune.run import drop_point
+    from drkit.backup.prune.run import drop_point
     from drkit.vault.site import open_site
 
     site = open_site(config_file, pruning=True)  # uses the SSH key that may delete
@@ -334,7 +334,7 @@ def find(
 
     Searches all recovery points for objects, databases, tables and files.
     """
-    from drkit.browse.find_items import find_items
+    from drkit.backup.browse.find_items import find_items
 
     with reporter() as progress:
         matches = find_items(_open_for_reading(config_file), pattern, progress)

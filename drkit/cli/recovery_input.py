@@ -8,16 +8,16 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+from drkit.backup.recovery_key.commands import configured_commands
+from drkit.backup.recovery_key.fetch import BucketLogin, FetchRequest, fetch_configuration
+from drkit.backup.recovery_key.install import MEMORY, choose_directory, install
+from drkit.backup.recovery_key.key import SECRET_PREFIX, RecoveryKey, parse_key
+from drkit.backup.recovery_key.sealed import CONFIG
+from drkit.backup.recovery_key.trial import require_not_rolled_back
 from drkit.cli.common import reporter, require_cluster_name
 from drkit.common import state
 from drkit.common.errors import ConfigurationError, UsageError, WrongKey
 from drkit.common.redaction import register_secret
-from drkit.recovery.commands import configured_commands
-from drkit.recovery.fetch import BucketLogin, FetchRequest, fetch_configuration
-from drkit.recovery.install import MEMORY, choose_directory, install
-from drkit.recovery.key import SECRET_PREFIX, RecoveryKey, parse_key
-from drkit.recovery.sealed import CONFIG
-from drkit.recovery.trial import require_not_rolled_back
 
 _MAX_KEY_BYTES = 64 * 1024
 _BUCKET_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")

@@ -44,7 +44,7 @@ from drkit.common.errors import UsageError
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.rehearsal.run import RehearsalRequest
+    from drkit.restore.rehearsal.run import RehearsalRequest
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import Site
 
@@ -102,7 +102,7 @@ def rehearse(
 
     With --k3s or --apply: upgrades the rebuilt cluster under probes, and compares it before and after.
     """
-    from drkit.rehearsal.run import RehearsalRequest
+    from drkit.restore.rehearsal.run import RehearsalRequest
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import open_site
 
@@ -165,7 +165,7 @@ def _show_plan(site: Site, request: RestoreRequest, *, as_json: bool) -> None:
 
 def _rehearse_rebuild(site: Site, request: RehearsalRequest, *, as_json: bool) -> None:
     from drkit.cli.rehearse_output import format_rehearsal
-    from drkit.rehearsal import run
+    from drkit.restore.rehearsal import run
     from drkit.service.in_cluster.remote_history import share_rehearsal
 
     with reporter() as progress:
@@ -184,9 +184,9 @@ def _rehearse_upgrade(
     site: Site, restore: RestoreRequest, *, k3s: str, file: Path | None, seconds: float, as_json: bool
 ) -> None:
     from drkit.cli.rehearse_output import format_upgrade
-    from drkit.rehearsal.upgrade.k3s_release import parse_release
-    from drkit.rehearsal.upgrade.manifest_file import read_manifests
-    from drkit.rehearsal.upgrade.run import UpgradeRequest, rehearse_upgrade
+    from drkit.restore.rehearsal.upgrade.k3s_release import parse_release
+    from drkit.restore.rehearsal.upgrade.manifest_file import read_manifests
+    from drkit.restore.rehearsal.upgrade.run import UpgradeRequest, rehearse_upgrade
 
     changes = []
     if k3s:
@@ -215,7 +215,7 @@ def _rehearse_upgrade(
 @handle_errors
 def run_due(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Rehearse if that is due. This is the job rehearsal."""
-    from drkit.rehearsal.scheduled import rehearse_if_due
+    from drkit.restore.rehearsal.scheduled import rehearse_if_due
     from drkit.vault.site import open_site
 
     with reporter() as progress:
@@ -239,7 +239,7 @@ def last_report(
 
     This is the rehearsal that drkit status shows, also if the Helm chart has run it.
     """
-    from drkit.rehearsal.report import render_report
+    from drkit.restore.rehearsal.report import render_report
     from drkit.service.status.run import read_last_rehearsal
     from drkit.vault.site import open_site
 

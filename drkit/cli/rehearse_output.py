@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from drkit.availability.drill.resolved_scenario import CONTROL
+from drkit.availability.drill.verdict import Verdict
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, format_table, join_truncated, printable, printable_message
-from drkit.drill.resolved_scenario import CONTROL
-from drkit.drill.verdict import Verdict
-from drkit.rehearsal.record import Aspect, RehearsalRecord
-from drkit.rehearsal.report import tallies
-from drkit.rehearsal.upgrade.data_changes import DATA
-from drkit.rehearsal.upgrade.run import UpgradeReport
+from drkit.restore.rehearsal.record import Aspect, RehearsalRecord
+from drkit.restore.rehearsal.report import tallies
+from drkit.restore.rehearsal.upgrade.data_changes import DATA
+from drkit.restore.rehearsal.upgrade.run import UpgradeReport
 
 _MAX_CHANGES = 8
 _MAX_DESTINATIONS = 8

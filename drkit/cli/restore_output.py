@@ -54,7 +54,7 @@ def preview_restore(
         if resume:
             return run.preview_resume(site, request.as_refill() if kubeconfig else request, progress)
         if kubeconfig:
-            from drkit.restore.refill_run import preview_refill
+            from drkit.restore.refill.run import preview_refill
 
             return preview_refill(site, request, kubeconfig, progress)
         return run.preview_restore(site, request, progress)
@@ -76,7 +76,7 @@ def run_restore(
 def _run_refill(
     site: Site, request: RestoreRequest, kubeconfig: Path, confirmation: str, *, resume: bool
 ) -> RestoreReport:
-    from drkit.restore.refill_run import refill_cluster, resume_refill
+    from drkit.restore.refill.run import refill_cluster, resume_refill
 
     if resume:
         with reporting(site, confirmation) as (ask, progress):

@@ -19,7 +19,7 @@ from drkit.cli.common import (
 from drkit.cli.completion import complete_runbooks
 
 if TYPE_CHECKING:
-    from drkit.audit.runbook_pages import FilledPage
+    from drkit.availability.audit.runbook_pages import FilledPage
 
 
 def add_to(app: typer.Typer) -> None:
@@ -45,7 +45,7 @@ def runbook(
     Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
     reports which names are examples.
     """
-    from drkit.audit.runbook_pages import read_runbook
+    from drkit.availability.audit.runbook_pages import read_runbook
 
     if not situation:
         _show_list(as_json=as_json)
@@ -59,7 +59,7 @@ def runbook(
 
 
 def _show_list(*, as_json: bool) -> None:
-    from drkit.audit.runbook_pages import list_runbooks
+    from drkit.availability.audit.runbook_pages import list_runbooks
 
     runbooks = list_runbooks()
     if as_json:

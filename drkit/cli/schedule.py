@@ -305,10 +305,10 @@ def console(
 ) -> None:
     """Answer the requests of the web console."""
     from drkit.common.config_location import find_config
+    from drkit.service.console.console_request import ConsoleCall
+    from drkit.service.console.console_worker import answer_requests
+    from drkit.service.console.mailbox import Mailbox
     from drkit.service.schedule.console_supervisor import ConsoleDirectory
-    from drkit.web.console_request import ConsoleCall
-    from drkit.web.console_worker import answer_requests
-    from drkit.web.mailbox import Mailbox
 
     mailbox = Mailbox(ConsoleDirectory(directory))
     call = ConsoleCall(file=find_config(config_file).resolve(), reporter=reporter())

@@ -45,8 +45,8 @@ from drkit.common.text_format import format_age, format_table, printable, printa
 
 if TYPE_CHECKING:
     from drkit.common.progress import Reporter
-    from drkit.interfaces.restorer import RestoredTable
-    from drkit.restore.undo_run import UndoPreview, UndoResult
+    from drkit.restore.undo.run import UndoPreview, UndoResult
+    from drkit.sources.interfaces.restorer import RestoredTable
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import Site
 
@@ -93,7 +93,7 @@ def undo(
 
     Finds the newest backup that has it, shows what will change, asks, and saves what it overwrites or deletes.
     """
-    from drkit.restore import undo_run
+    from drkit.restore.undo import run as undo_run
     from drkit.steps.request import RestoreRequest
     from drkit.vault.borg_command import Purpose
     from drkit.vault.site import open_site

@@ -26,8 +26,8 @@ from drkit.common.errors import DrkitError, UsageError
 from drkit.common.text_format import format_size, printable
 
 if TYPE_CHECKING:
-    from drkit.accept.loss import LossReport
-    from drkit.prune.run import PruneReport
+    from drkit.backup.accept.loss import LossReport
+    from drkit.backup.prune.run import PruneReport
 
 
 def add_to(app: typer.Typer) -> None:
@@ -48,7 +48,7 @@ def prune_vaults(
     Also frees their space. If sealed archives are missing or changed, exits with 13 before changing anything, so that
     they can still be recovered from an append-only vault.
     """
-    from drkit.prune.run import prune
+    from drkit.backup.prune.run import prune
     from drkit.vault.site import open_site
 
     with reporter() as progress:
@@ -149,7 +149,7 @@ def accept_loss(
 
     shrinkage, history or rollback alone means all that this machine sees.
     """
-    from drkit.accept.loss import (
+    from drkit.backup.accept.loss import (
         accept_losses,
         is_about_own_records,
         is_needed_on_every_machine,
@@ -232,7 +232,7 @@ def _repeat_in_cluster(config_file: Path | None, names: list[str], cluster: str)
 
 
 def _print_losses(report: LossReport) -> None:
-    from drkit.accept.loss import REPLACED, ROLLBACK
+    from drkit.backup.accept.loss import REPLACED, ROLLBACK
 
     prefix = "accepted: " if report.accepted else ""
     for loss in report.losses:

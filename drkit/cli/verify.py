@@ -33,8 +33,8 @@ from drkit.common.errors import PreflightFailed, UsageError, VerificationFailed
 from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
+    from drkit.backup.verify.run import VerifyReport, VerifyRequest
     from drkit.vault.site import Site
-    from drkit.verify.run import VerifyReport, VerifyRequest
 
 
 _STATUS_WIDTH = 6
@@ -88,8 +88,8 @@ def verify(
     Without POINT, reads the newest archives and some older ones, so that each is read once in 30 days. With POINT,
     reads all archives of that point.
     """
+    from drkit.backup.verify.run import VerifyRequest
     from drkit.vault.site import open_site
-    from drkit.verify.run import VerifyRequest
 
     if postgres and not deep:
         raise UsageError("--postgres requires --deep")
@@ -107,7 +107,7 @@ def verify(
 
 def _verify_backups(site: Site, request: VerifyRequest, *, as_json: bool) -> int:
     """Run the verification, print its result, and return the exit code."""
-    from drkit.verify import run as verify_run
+    from drkit.backup.verify import run as verify_run
 
     with reporter() as progress:
         report = verify_run.verify(site, request, progress)
@@ -129,7 +129,7 @@ def _verify_backups(site: Site, request: VerifyRequest, *, as_json: bool) -> int
 
 def _verify_upgrade(site: Site, request: VerifyRequest, major: int, *, as_json: bool) -> int:
     """Test an upgrade to this major version of PostgreSQL, print the result, and return the exit code."""
-    from drkit.verify.upgrade import verify_upgrade
+    from drkit.backup.verify.upgrade import verify_upgrade
 
     with reporter() as progress:
         result = verify_upgrade(site, request, major, progress)

@@ -167,7 +167,7 @@ class ClusterTopology(TypedDict, total=False):
     pinned_workloads: dict[str, list[str]]
     """The names of the nodes that a workload accepts, if it selects them by name."""
     traffic: dict[str, Any]
-    """The public names; see ``drkit.traffic.model``."""
+    """The public names; see ``drkit.target.traffic.model``."""
 
 
 def recorded_node(topology: ClusterTopology, name: str) -> RecordedNode | None:

@@ -8,8 +8,8 @@ transient. With neither flag, the caller decides: a backup tries a failed source
 Some base classes catch more than their names suggest. ``SourceFailed`` includes unreachable nodes and the errors of the
 Kubernetes API, also outside a backup. ``VaultUnreachable`` includes an untrusted host key and a read-only vault.
 
-These are not a ``DrkitError``: ``process.DeadlineExceeded``, ``waiting.NotReady``, ``watchdog.WorkCanceled``, and the
-``KeyboardInterrupt`` of a shutdown.
+These are not a ``DrkitError``: ``process.DeadlineExceeded``, ``waiting.NotReady``, ``stall_timer.WorkCanceled``, and
+the ``KeyboardInterrupt`` of a shutdown.
 """
 
 from __future__ import annotations

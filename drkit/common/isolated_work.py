@@ -12,18 +12,18 @@ from typing import TypeVar
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.progress import unexpected_error
+from drkit.common.stall_timer import StallTimer
 from drkit.common.text_format import shorten
-from drkit.common.watchdog import Watchdog
 
 T = TypeVar("T")
 
 _MAX_MESSAGE_LENGTH = 8000
 
 
-def run_isolated(watchdog: Watchdog, work: Callable[[], T]) -> T:
+def run_isolated(stall_timer: StallTimer, work: Callable[[], T]) -> T:
     """Do the work of one source in a new thread, and return its result.
 
-    The watchdog cancels work that makes no progress. The ``KeyboardInterrupt`` of a shutdown is not caught.
+    The stall timer cancels work that makes no progress. The ``KeyboardInterrupt`` of a shutdown is not caught.
 
     Raises:
         DrkitError: the work has failed or stalled. Every other ``Exception`` becomes ``SourceFailed``, which is final
@@ -31,7 +31,7 @@ def run_isolated(watchdog: Watchdog, work: Callable[[], T]) -> T:
             printed.
     """
     try:
-        return watchdog.run(work)
+        return stall_timer.run(work)
     except DrkitError as error:
         error.replace_message(shorten(error.message, _MAX_MESSAGE_LENGTH))
         raise

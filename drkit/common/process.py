@@ -7,8 +7,8 @@ This module also knows whether drkit is shutting down. After a signal, ``stop_al
 From then on, ``spawn`` and ``pause`` raise ``KeyboardInterrupt``, which is how the signal reaches the worker threads.
 Code that still has to revert a change uses ``cleaning_up`` or ``allow_spawning``.
 
-The work on a single source can be canceled too, by the ``watchdog`` of its thread, when it makes no progress. That ends
-only the children which this work has started.
+The work on a single source can be canceled too, by the ``stall_timer`` of its thread, when it makes no progress. That
+ends only the children which this work has started.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 from weakref import WeakKeyDictionary
 
-from drkit.common import watchdog
+from drkit.common import stall_timer
 from drkit.common.certificate_authorities import TRUST_VARIABLES
 from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import mask, mask_credentials
@@ -142,7 +142,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     Raises:
         FileNotFoundError: the program does not exist.
         KeyboardInterrupt: drkit is shutting down.
-        WorkCanceled: the watchdog has canceled this thread's work.
+        WorkCanceled: the stall timer has canceled this thread's work.
     """
     environment = clean_environment() if env is None else dict(env)
     if shutil.which(argv[0], path=environment.get("PATH")) is None:
@@ -171,9 +171,9 @@ def spawn(  # noqa: PLR0913 - the options of Popen
             _children.add(child)
             return child
 
-    watchdog.raise_if_canceled()
+    stall_timer.raise_if_canceled()
     child = _spawner.submit(start).result()
-    watchdog.current_watchdog().handlers[child] = partial(_terminate, child, _STOP_SECONDS)
+    stall_timer.current_timer().handlers[child] = partial(_terminate, child, _STOP_SECONDS)
 
     _, _, file_name = argv[0].rpartition("/")
     _starts[child] = _ChildStart(program=name or file_name, monotonic_time=time.monotonic())
@@ -221,7 +221,7 @@ def untrack(child: subprocess.Popen[bytes]) -> None:
     """Stop tracking a child that has been waited for."""
     with _children_lock:
         _children.discard(child)
-    watchdog.current_watchdog().handlers.pop(child, None)
+    stall_timer.current_timer().handlers.pop(child, None)
 
     if start := _starts.pop(child, None):
         seconds = time.monotonic() - start.monotonic_time
@@ -277,19 +277,19 @@ def remove_stop_handler(handler: Callable[[], None]) -> None:
 
 @contextmanager
 def cancel_on_stop(cancel: Callable[[], None]) -> Iterator[None]:
-    """Call ``cancel`` if the block outlasts ``stop_all`` by a second, or if its watchdog cancels the work.
+    """Call ``cancel`` if the block outlasts ``stop_all`` by a second, or if its stall timer cancels the work.
 
     A block that starts after ``stop_all`` is not canceled by it, because it may be a cleanup.
-    A block that ends without an error counts as progress for the watchdog.
+    A block that ends without an error counts as progress for the stall timer.
     """
-    watchdog.raise_if_canceled()
+    stall_timer.raise_if_canceled()
 
     token = object()
     try:
         _waits[token] = cancel
-        with watchdog.on_cancel(cancel):
+        with stall_timer.on_cancel(cancel):
             yield
-        watchdog.note_progress()
+        stall_timer.note_progress()
     finally:
         _waits.pop(token, None)
 
@@ -333,11 +333,11 @@ def _terminate_together(children: Sequence[subprocess.Popen[bytes]]) -> None:
 
 @contextmanager
 def thread_pool(workers: int, name: str) -> Iterator[ThreadPoolExecutor]:
-    """Yield a pool for tasks that run programs. Its threads share the caller's watchdog.
+    """Yield a pool for tasks that run programs. Its threads share the caller's stall timer.
 
     Leaving the block waits for all tasks. So an interrupt in the block calls ``stop_all``, which ends their programs.
     """
-    adopt_thread = watchdog.current_watchdog().adopt_thread
+    adopt_thread = stall_timer.current_timer().adopt_thread
     with ThreadPoolExecutor(workers, thread_name_prefix=name, initializer=adopt_thread) as pool:
         try:
             yield pool
@@ -387,14 +387,14 @@ def pause(seconds: float) -> None:
 
     Raises:
         KeyboardInterrupt: drkit is shutting down, and this thread is not ``cleaning_up``.
-        WorkCanceled: the watchdog has canceled this thread's work. This is noticed only after the sleep.
+        WorkCanceled: the stall timer has canceled this thread's work. This is noticed only after the sleep.
     """
     if _cleaning_up.get():
         time.sleep(seconds)
     elif _stopping.wait(seconds):
         raise KeyboardInterrupt
 
-    watchdog.raise_if_canceled()
+    stall_timer.raise_if_canceled()
 
 
 def allow_spawning() -> None:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from http import HTTPStatus
 from typing import TypeVar
 
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, VaultConnectionLost
 
 T = TypeVar("T")
@@ -166,7 +166,7 @@ def retry(
             report(f"{error.message}; retrying in {seconds:g} s")
 
         sleep = pause or process.pause
-        with watchdog.own_deadline():  # the pause must not count as work that has stalled
+        with stall_timer.own_deadline():  # the pause must not count as work that has stalled
             sleep(seconds)
 
 

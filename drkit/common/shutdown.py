@@ -1,10 +1,8 @@
 """End drkit within ten seconds of a signal, whatever its threads wait for.
 
-A signal raises ``KeyboardInterrupt`` in the main thread, and the command cleans up. If that takes too long, a watchdog
-thread stops all child processes and connections, and then ends the process. That is as safe as ``kill -9``: locks are
-released, and the next run removes what is left. Only a ``reverting`` block postpones the end.
-
-This watchdog is unrelated to ``drkit.common.watchdog``, which cancels work that makes no progress.
+A signal raises ``KeyboardInterrupt`` in the main thread, and the command cleans up. If that takes too long, an exit
+timer thread stops all child processes and connections, and then ends the process. That is as safe as ``kill -9``: locks
+are released, and the next run removes what is left. Only a ``reverting`` block postpones the end.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ _overdue = threading.Event()
 """Set when the time for the command's own cleanup has passed."""
 
 
-def start_watchdog() -> None:
+def start_exit_timer() -> None:
     """Enforce the deadline in this process. Call this once, in the main thread."""
     # A handler runs only when the main thread returns to the interpreter, but this pipe is written at once.
     read_fd, write_fd = os.pipe()
@@ -50,14 +48,14 @@ def start_watchdog() -> None:
 
 @contextmanager
 def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
-    """Turn signals into ``KeyboardInterrupt``. The watchdog calls ``report`` if it ends the process in the block."""
+    """Turn signals into ``KeyboardInterrupt``. The exit timer calls ``report`` if it ends the process in the block."""
     _set_handler(_interrupt)
     _reporters.append(report)
 
     try:
         yield
     except DrkitError as error:
-        # The watchdog has stopped the cleanup's programs and connections, so their errors only follow from the signal.
+        # The exit timer has stopped the cleanup's programs and connections, so their errors follow from the signal.
         if _overdue.is_set() and not isinstance(error, Interrupted):
             raise Interrupted(f"interrupted; the cleanup was stopped: {error.message}", error.hint) from error
         raise

@@ -22,7 +22,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import IO, Any, Protocol, Self
 
-from drkit.common import watchdog
+from drkit.common import stall_timer
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.system_calls import memfd_create
 from drkit.common.tar import TarInput
@@ -63,16 +63,16 @@ class ProcessOutput(Protocol):
 
 
 class PipeReader:
-    """Reads a program's output, and reports the progress to the watchdog of the thread that created the reader."""
+    """Reads a program's output, and reports the progress to the stall timer of the thread that created the reader."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._watchdog = watchdog.current_watchdog()
+        self._stall_timer = stall_timer.current_timer()
 
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or no bytes at the end."""
         block = os.read(self._fd, min(size, _BLOCK))
-        self._watchdog.note_progress(len(block))
+        self._stall_timer.note_progress(len(block))
         return block
 
 

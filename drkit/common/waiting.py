@@ -14,7 +14,7 @@ from concurrent.futures import Future, wait
 from operator import not_
 from typing import TypeVar
 
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.errors import DrkitError
 
 T = TypeVar("T")
@@ -88,7 +88,7 @@ def poll(read: Callable[[], T], *, until: Callable[[T], object] = bool, seconds:
         if remaining <= 0:
             return value
 
-        with watchdog.own_deadline():  # the pause must not count as work that has stalled
+        with stall_timer.own_deadline():  # the pause must not count as work that has stalled
             process.pause(min(interval, remaining))
 
 

@@ -1,1 +1,1 @@
-"""``drkit restore``: plan the steps, execute them with a journal, and verify the result."""
+"""Every way back from a backup. The files here plan a restore, run it with a journal, and report it."""

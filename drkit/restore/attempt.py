@@ -108,12 +108,12 @@ class Attempt:
         self.has_only_recovered = True
 
     def execute(
-        self, plan: RestorePlan, guard: Callable[[RestoreContext], AbstractContextManager[object]] = nullcontext
+        self, plan: RestorePlan, protection: Callable[[RestoreContext], AbstractContextManager[object]] = nullcontext
     ) -> RestoreReport:
-        """Run the preflight checks and, inside ``guard``, the remaining steps. A failed attempt gets a report too.
+        """Run the preflight checks and, inside ``protection``, the remaining steps. A failed attempt gets a report too.
 
         Args:
-            guard: with this, an undo stops the writers and saves the live data. It is entered after the preflight.
+            protection: with this, an undo stops the writers and saves the live data. It is entered after the preflight.
         """
         plan = plan.after(self._recoveries)  # those steps are done, but the report has to list them
         for warning in (*plan.warnings, *plan.risks):
@@ -126,7 +126,7 @@ class Attempt:
         executor.preflight()
 
         prepare_report_page()
-        with guard(context), self._recording(plan):
+        with protection(context), self._recording(plan):
             self.has_only_recovered = False
             try:
                 executor.run(plan.steps)

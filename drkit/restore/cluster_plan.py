@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from drkit.sources.k3s.restore.node_plan import plan_nodes
-from drkit.sources.objects.gate.live_steps import plan_gate
-from drkit.sources.objects.gitops.plan import plan_for_rebuild, plan_for_running_cluster
-from drkit.sources.objects.refill.steps import plan_refill
+from drkit.restore.gitops.plan import plan_for_rebuild, plan_for_running_cluster
+from drkit.restore.rebuild.node_plan import plan_nodes
+from drkit.restore.refill.steps import plan_refill
+from drkit.restore.undo.gate_steps import plan_gate
 from drkit.steps.plan_draft import PlanDraft
 
 

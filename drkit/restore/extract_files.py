@@ -12,9 +12,9 @@ from drkit.common import state
 from drkit.common.errors import NoSuchPoint, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
-from drkit.interfaces.extraction import ExtractCall, archive_file_name
 from drkit.restore.prepare import prepare, recovering
 from drkit.restore.resolve_request import require_items
+from drkit.sources.interfaces.extraction import ExtractCall, archive_file_name
 from drkit.sources.kinds import kind_of
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest

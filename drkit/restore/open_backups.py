@@ -14,15 +14,15 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 
+from drkit.backup.prune.run import RESUME_PERIOD
 from drkit.cluster.topology import (
     ClusterTopology,
 )
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
 from drkit.config.model import Config
-from drkit.interfaces.restorer import Restorer
-from drkit.prune.run import RESUME_PERIOD
 from drkit.restore.avoidable_losses import require_past_time
+from drkit.sources.interfaces.restorer import Restorer
 from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
 from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.executor import PlanExecutor
@@ -39,7 +39,7 @@ from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import missing_point_warnings, require_point
 from drkit.vault.points.model import Point, SourceArchives
 from drkit.vault.points.selection import (
-    RecoverySet,
+    BackupSet,
     SelectedSource,
     require_configured_vaults,
     select_newest,
@@ -66,7 +66,7 @@ class Backups:
     topologies: dict[tuple[str, str], ClusterTopology] = field(default_factory=dict)
     linked: LinkedArchives = field(default_factory=LinkedArchives)
 
-    def select(self, request: RestoreRequest, only: Sequence[str], *, with_removed: bool = False) -> RecoverySet:
+    def select(self, request: RestoreRequest, only: Sequence[str], *, with_removed: bool = False) -> BackupSet:
         """Choose a point for each source, with a warning for each catalog problem that may hide newer backups.
 
         An incomplete point is only a warning here. ``SourceSelector`` makes the user accept it.

@@ -22,12 +22,12 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.config.model import Config
-from drkit.interfaces.restorer import TableRestorer
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.mode import rebuilding_kinds
 from drkit.restore.open_backups import Backups, other_vault_warnings
 from drkit.restore.select_sources import Selection, SourceSelector
 from drkit.restore.step_order import order_steps
+from drkit.sources.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import KINDS, continuous_kinds, kind_of
 from drkit.steps.base import RestorePlan, Step, sort_steps
 from drkit.steps.plan_contents import PlannedSource

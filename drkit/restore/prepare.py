@@ -23,7 +23,7 @@ from drkit.restore.open_backups import Backups, open_backups, remove_unused_reco
 from drkit.restore.planner import build_plan, empty_plan, with_recovery
 from drkit.restore.request_checks import check_request
 from drkit.restore.resolve_request import require_items, resolve_request
-from drkit.restore.undo_points import choose_points
+from drkit.restore.undo.points import choose_points
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode, with_code
 from drkit.steps.policies import Operation

@@ -22,14 +22,14 @@ from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.providers import factory
-from drkit.providers.base import Provider, ResourceResult
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.request_checks import get_target
 from drkit.restore.teardown import destroy_restore, read_points, require_unused
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus
 from drkit.steps.target_lock import lock_target
+from drkit.target.providers import factory
+from drkit.target.providers.base import Provider, ResourceResult
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site
 

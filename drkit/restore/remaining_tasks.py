@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from drkit.common.findings import Finding, Severity
-from drkit.restore.fencing import FencedCluster
+from drkit.restore.cutover.fencing import FencedCluster
 from drkit.steps.base import RestorePlan
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import RestoreHistory

@@ -7,7 +7,7 @@ import difflib
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET, LiveTarget, Target
-from drkit.interfaces.restorer import TableRestorer
+from drkit.sources.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import find_kind
 from drkit.steps.base import RestorePlan
 from drkit.steps.policies import Operation
@@ -99,7 +99,7 @@ def refuse_rehearsal(request: RestoreRequest, reason: str) -> None:
     if request.policies.isolates_workloads:
         raise UsageError(
             f"a rehearsal rebuilds a cluster on other machines, but {reason}",
-            "copy one application with: drkit restore --namespace OLD=NEW --only OLD --to here",
+            "clone one application with: drkit restore --namespace OLD=NEW --only OLD --to here",
         )
 
 
@@ -131,7 +131,7 @@ def get_target(config: Config, to: str) -> Target:
 
 
 def _new_target_hint(config: Config, name: str) -> str:
-    from drkit.providers.resource_planner import EXAMPLE_SERVER  # noqa: PLC0415 - slow to import
+    from drkit.target.providers.resource_planner import EXAMPLE_SERVER  # noqa: PLC0415 - slow to import
 
     server_settings = ""
     arm_remark = ""

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, UsageError
-from drkit.interfaces.restorer import Contents, TableRestorer
 from drkit.restore.open_backups import Backups
-from drkit.restore.undo_request import as_live_request, as_table_request, is_one_table
+from drkit.restore.undo.request import as_live_request, as_table_request, is_one_table
+from drkit.sources.interfaces.restorer import Contents, TableRestorer
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.sources.selectors import ResolvedSelector, expand_selector, known_sources, resolve_archived
 from drkit.steps.policies import Operation

@@ -17,14 +17,14 @@ from drkit.common.progress import Confirm, Reporter
 from drkit.config.model import Config
 from drkit.restore.assess_plan import assess_plan, assess_volumes, probe_target, require_ready
 from drkit.restore.attempt import start_attempt
-from drkit.restore.fencing import Fence, check_takeover
-from drkit.restore.live_changes import LiveData, list_changes, only_adding
+from drkit.restore.cutover.fencing import Fence, check_takeover
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.prepare import Preparation, plan_restore, prepare
 from drkit.restore.previous_runs import find_resumable, read_previous, read_restore
 from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.request_checks import check_given_up, check_request
-from drkit.restore.undo_run import settle_alarms
+from drkit.restore.undo.live_changes import LiveData, list_changes, only_adding
+from drkit.restore.undo.run import settle_alarms
 from drkit.sources.selectors import expand_selector
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode

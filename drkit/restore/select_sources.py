@@ -21,7 +21,7 @@ from drkit.steps.plan_findings import gap_finding
 from drkit.steps.policies import Operation
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.vault.points.selection import (
-    RecoverySet,
+    BackupSet,
     SelectedSource,
     align_with_source,
     require_configured_vaults,
@@ -150,7 +150,7 @@ class SourceSelector:
         dependencies = [choice for choice in candidates if choice.source.kind in needed_kinds]
         return [*dependencies, *requested]
 
-    def _select_everything(self, needed_kinds: set[str]) -> RecoverySet:
+    def _select_everything(self, needed_kinds: set[str]) -> BackupSet:
         """Return a backup of every source, requested or not."""
         if self._request.point != LATEST:
             point = self.backups.catalog.find(self._request.point)
@@ -163,7 +163,7 @@ class SourceSelector:
 
             # A partial source is used only by a plan whose gaps the user has to accept.
             if not self.gaps:
-                return RecoverySet(tuple(SelectedSource(source, point) for source in point.complete_sources))
+                return BackupSet(tuple(SelectedSource(source, point) for source in point.complete_sources))
 
         return self.backups.select(self._request, (), with_removed=True)
 

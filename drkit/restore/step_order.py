@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from drkit.restore.fencing import Fence
-from drkit.restore.pod_network import CheckPodNetwork
-from drkit.restore.provision import CheckApi, provision_steps
-from drkit.restore.traffic_cutover import plan_cutover
+from drkit.restore.cutover.fencing import Fence
+from drkit.restore.cutover.plan import plan_cutover
+from drkit.restore.rebuild.pod_network import CheckPodNetwork
+from drkit.restore.rebuild.provision import CheckApi, provision_steps
 from drkit.steps.base import Step
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 

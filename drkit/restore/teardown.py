@@ -13,16 +13,16 @@ from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.config.model import Config
-from drkit.providers import factory, naming
-from drkit.providers.base import Provider, ResourceResult
-from drkit.restore.fencing import Fence
+from drkit.restore.cutover.fencing import Fence
+from drkit.restore.cutover.update_dns import UpdateDns, revert_records
 from drkit.restore.previous_runs import find_destroyable, read_previous
 from drkit.restore.request_checks import get_target
-from drkit.restore.update_dns import UpdateDns, revert_records
 from drkit.sources.kinds import kind_of
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
 from drkit.steps.target_lock import lock_target
+from drkit.target.providers import factory, naming
+from drkit.target.providers.base import Provider, ResourceResult
 from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 

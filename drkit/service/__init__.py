@@ -1,1 +1,1 @@
-"""Unattended operation: scheduled jobs, status, metrics and notifications."""
+"""Unattended operation: scheduled jobs, status, metrics, notifications and the web console."""

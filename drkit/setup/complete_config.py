@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
+from drkit.backup.recovery_key.key import draft_file, read_record
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
 from drkit.cluster.views.nodes import NodeView
@@ -30,10 +31,6 @@ from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
 from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, ClusterConfig, Secret
-from drkit.providers.dns_zones import open_zones
-from drkit.providers.hetzner import project
-from drkit.providers.hetzner.tokens import probe_token
-from drkit.recovery.key import draft_file, read_record
 from drkit.service.monitor.channels import AppriseServices, register_url_secrets
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.accepted_risks import record_acceptance
@@ -51,7 +48,10 @@ from drkit.setup.discover import (
 from drkit.setup.hetzner_project import match_project
 from drkit.setup.vault_keys import discard_vault_keys, has_generated_key, make_vault_keys, vault_login
 from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
-from drkit.traffic.moves import TrafficPlan
+from drkit.target.providers.dns_zones import open_zones
+from drkit.target.providers.hetzner import project
+from drkit.target.providers.hetzner.tokens import probe_token
+from drkit.target.traffic.moves import TrafficPlan
 from drkit.vault.points.archive_names import slug
 from drkit.vault.ssh_commands import remote_path
 

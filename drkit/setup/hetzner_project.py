@@ -13,7 +13,7 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.views.nodes import NodeView
-from drkit.providers.hetzner import project
+from drkit.target.providers.hetzner import project
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from secrets import token_urlsafe
 
+from drkit.backup.recovery_key.key import read_record
 from drkit.common import state
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, UsageError, VerificationFailed, WrongKey
 from drkit.common.progress import Reporter
@@ -29,7 +30,6 @@ from drkit.config.loader import with_trusted_key
 from drkit.config.model import Config
 from drkit.config.secrets import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.config.sections import Secret
-from drkit.recovery.key import read_record
 from drkit.setup.chart.secrets import update_secrets
 from drkit.setup.recovery_key import publish_everywhere
 from drkit.vault import local_state

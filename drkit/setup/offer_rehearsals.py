@@ -13,7 +13,7 @@ from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
 from drkit.config.loader import load_config, update_config
-from drkit.rehearsal.forecast import forecast_rebuild
+from drkit.restore.rehearsal.forecast import forecast_rebuild
 from drkit.setup.dialog import Dialog
 from drkit.vault.site import open_site
 

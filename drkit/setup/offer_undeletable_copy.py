@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 from pydantic import ValidationError
 
+from drkit.backup.copies.run import prove_lock, sources_to_copy
 from drkit.common import state
 from drkit.common.errors import ConfigurationError
 from drkit.common.findings import Finding
@@ -22,16 +23,15 @@ from drkit.config.copy_section import CopyConfig
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.sections import Secret
-from drkit.copy.run import prove_lock, sources_to_copy
-from drkit.providers.hetzner import storage_box
-from drkit.providers.hetzner.snapshots import turn_on_snapshots
-from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.status.deletable_backups import DELETABLE
 from drkit.service.status.storage_location import ONE_ACCOUNT
 from drkit.service.status.storage_risks import StorageRisks
 from drkit.setup.complete_config import store_secret
 from drkit.setup.dialog import Dialog
 from drkit.setup.step_outcomes import attempt
+from drkit.target.providers.hetzner import storage_box
+from drkit.target.providers.hetzner.snapshots import turn_on_snapshots
+from drkit.target.providers.hetzner.tokens import probe_token
 from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import open_site

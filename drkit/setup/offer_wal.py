@@ -18,9 +18,9 @@ from drkit.common.findings import Finding, Severity
 from drkit.config import loader
 from drkit.config.model import Config
 from drkit.config.sections import WAL, CnpgDatabase, Database, DsnDatabase, source_prefix
-from drkit.interfaces.source_discovery import DiscoveryCall, start_discovery
 from drkit.service.schedule.install_service import can_run_scheduler
 from drkit.setup.complete_config import Ask
+from drkit.sources.interfaces.source_discovery import DiscoveryCall, start_discovery
 from drkit.sources.kinds import discover_kind
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource
 from drkit.sources.postgres.kind import Databases

@@ -11,7 +11,9 @@ import logging
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from drkit.backup.copies.run import CopyRequest, copy_backups
 from drkit.backup.run import BackupRequest, backup
+from drkit.backup.verify.run import VerifyRequest, describe_deep_verification, verify
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, VerificationFailed
@@ -20,8 +22,6 @@ from drkit.common.progress import Reporter
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import WAL, Secret
-from drkit.copy.run import CopyRequest, copy_backups
-from drkit.interfaces.source_discovery import start_discovery
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.status.copies import read_copy_facts
@@ -44,10 +44,10 @@ from drkit.setup.node_key import add_node_key
 from drkit.setup.offer_wal import offer_wal_archiving
 from drkit.setup.start_jobs import start_jobs
 from drkit.setup.step_outcomes import attempt
+from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import report_inventory
 from drkit.vault.points.applications import Application
 from drkit.vault.site import Site, open_site
-from drkit.verify.run import VerifyRequest, describe_deep_verification, verify
 
 _log = logging.getLogger(__name__)
 

@@ -13,6 +13,33 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from drkit.backup.copies.run import copy_configuration
+from drkit.backup.recovery_key import addresses
+from drkit.backup.recovery_key.check import RECOVERY_KEY
+from drkit.backup.recovery_key.fetch import FetchRequest, fetch_configuration
+from drkit.backup.recovery_key.key import (
+    KeyRecord,
+    RecoveryKey,
+    draft_file,
+    generate_secret,
+    parse_key,
+    read_record,
+    require_record,
+    unstored_key_file,
+    write_record,
+)
+from drkit.backup.recovery_key.publish import (
+    Effort,
+    Publication,
+    last_publication,
+    publish,
+    read_published,
+    require_known_settings,
+    retire_key,
+)
+from drkit.backup.recovery_key.sealed import SealedConfiguration, seal
+from drkit.backup.recovery_key.store import store_url
+from drkit.backup.recovery_key.trial import KeyTrial, try_key
 from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.common.config_location import config_candidates, find_config
@@ -24,33 +51,6 @@ from drkit.config import secrets
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import Secret
-from drkit.copy.run import copy_configuration
-from drkit.recovery import addresses
-from drkit.recovery.check import RECOVERY_KEY
-from drkit.recovery.fetch import FetchRequest, fetch_configuration
-from drkit.recovery.key import (
-    KeyRecord,
-    RecoveryKey,
-    draft_file,
-    generate_secret,
-    parse_key,
-    read_record,
-    require_record,
-    unstored_key_file,
-    write_record,
-)
-from drkit.recovery.publish import (
-    Effort,
-    Publication,
-    last_publication,
-    publish,
-    read_published,
-    require_known_settings,
-    retire_key,
-)
-from drkit.recovery.sealed import SealedConfiguration, seal
-from drkit.recovery.store import store_url
-from drkit.recovery.trial import KeyTrial, try_key
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, PLACEHOLDER_VAULT_URL
 from drkit.setup.vault_access import authorize_keys

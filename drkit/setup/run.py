@@ -21,7 +21,6 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
 from drkit.config.setup_names import find_name_owner, find_neighbor
-from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.run import read_status
 from drkit.setup import questions
@@ -47,6 +46,7 @@ from drkit.setup.request import InitRequest
 from drkit.setup.step_outcomes import attempt
 from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
+from drkit.target.providers.hetzner.tokens import probe_token
 from drkit.vault.points.applications import Application
 from drkit.vault.site import open_site, read_own_config
 

@@ -1,1 +1,1 @@
-"""The kinds of source. Each directory has everything about one subject, from discovery to restore."""
+"""The kinds of source. Each directory has everything about one subject, from its backup to its restore."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from drkit.interfaces.source import Details
+from drkit.sources.interfaces.source import Details
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.points.descriptor import SourceEntry
 

@@ -22,17 +22,17 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import SourceFailed, UsageError
 from drkit.common.isolated_work import run_isolated
 from drkit.common.progress import Reporter
-from drkit.common.watchdog import Watchdog
+from drkit.common.stall_timer import StallTimer
 from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES
-from drkit.interfaces.browsable_source import BrowsableKind, ItemState
-from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousKind, ContinuousStatus
-from drkit.interfaces.linked_source import LinkedKind
-from drkit.interfaces.source import Details, Source, UnavailableSource
-from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport
-from drkit.interfaces.source_kind import SourceKind
 from drkit.sources.commands.kind import Commands
 from drkit.sources.images.kind import Images
+from drkit.sources.interfaces.browsable_source import BrowsableKind, ItemState
+from drkit.sources.interfaces.continuous_archive import ContinuousArchive, ContinuousKind, ContinuousStatus
+from drkit.sources.interfaces.linked_source import LinkedKind
+from drkit.sources.interfaces.source import Details, Source, UnavailableSource
+from drkit.sources.interfaces.source_discovery import DiscoveryCall, InventoryReport
+from drkit.sources.interfaces.source_kind import SourceKind
 from drkit.sources.k3s.kind import Datastore, EtcdMachines, ServerFiles, Topology
 from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
@@ -112,7 +112,7 @@ def discover_kind(kind: SourceKind[Any], call: DiscoveryCall) -> list[Source]:
     if call.api is None:
         return list(own)
 
-    from drkit.sources.volumes.discover import sources_in_cluster  # noqa: PLC0415 - slow to import
+    from drkit.sources.inventory.discover import sources_in_cluster  # noqa: PLC0415 - slow to import
 
     return [*sources_in_cluster(kind.name, call, call.api), *own]
 
@@ -120,7 +120,7 @@ def discover_kind(kind: SourceKind[Any], call: DiscoveryCall) -> list[Source]:
 def _discover(kind: SourceKind[Any], call: DiscoveryCall) -> Sequence[Source]:
     """Ask one kind. If it fails or hangs, return a source that reports the error, so that the other kinds go on."""
     try:
-        return run_isolated(Watchdog(call.config.stall_timeout), partial(discover_kind, kind, call))
+        return run_isolated(StallTimer(call.config.stall_timeout), partial(discover_kind, kind, call))
     except SourceFailed as error:  # includes Stalled, for a kind that hangs
         vaults = call.config.vaults_for_group(kind.traits.group) or tuple(call.config.vaults)
         return [UnavailableSource(kind.name, error, vaults[:1])]  # one vault is enough to record the failure

@@ -30,7 +30,7 @@ from drkit.common.errors import (
     VaultUnreachable,
 )
 from drkit.common.isolated_work import run_isolated
-from drkit.common.watchdog import Watchdog
+from drkit.common.stall_timer import StallTimer
 from drkit.steps.base import StepCall
 from drkit.steps.results import GivenUp, StepResult
 
@@ -58,7 +58,7 @@ def run_with_deadline(call: StepCall) -> StepResult:
     if is_last_try:
         seconds *= min(1.0, _LAST_TRY_SECONDS / context.config.stall_timeout)
 
-    return run_isolated(Watchdog(seconds), lambda: step.run(call)) or StepResult()
+    return run_isolated(StallTimer(seconds), lambda: step.run(call)) or StepResult()
 
 
 def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:

@@ -47,7 +47,7 @@ class RestoreRequest(Value):
     """What the user has asked for. The plan carries it to the steps and the report, with the ``Survey`` of the facts.
 
     Without ``replace_servers``, ``switch_off`` or ``old_is_dead``, a restore refuses to start unless the old cluster is
-    shown to be dead. ``drkit.restore.fencing`` has the decisions that depend on these three.
+    shown to be dead. ``drkit.restore.cutover.fencing`` has the decisions that depend on these three.
     """
 
     # Ignoring an option that this version does not know would resume a different restore.

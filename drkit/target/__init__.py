@@ -1,1 +1,1 @@
-"""The cluster that a restore builds or fills: its provider resources, its machines and its API."""
+"""The cluster that a restore builds or fills: its machines, its API, its gate, its isolation and its traffic."""

@@ -19,15 +19,15 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import ConfigurationError, NodeUnreachable, PreflightFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.config.sections import Server, Target
-from drkit.providers import factory
-from drkit.providers.base import DesiredResources, ProvisionedMachine
-from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode
 from drkit.steps.results import StepResult
 from drkit.target.host_setup import read_host_setup
 from drkit.target.machines import TargetMachines, authorized_key, with_ssh_settings
+from drkit.target.providers import factory
+from drkit.target.providers.base import DesiredResources, ProvisionedMachine
+from drkit.target.providers.resource_planner import for_rehearsal, plan_resources
 
 SSH = "ssh"
 HETZNER = "hetzner"

@@ -7,6 +7,7 @@ The user may run ``drkit undo`` right after ``kubectl delete namespace``, while 
 from __future__ import annotations
 
 from functools import cache, partial
+from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
@@ -108,3 +109,6 @@ def _read_namespace(api: KubeApi, name: str) -> Object | None:
 
 def _is_terminating(namespace: Object | None) -> bool:
     return bool(fields.at(namespace, "metadata", "deletionTimestamp"))
+
+
+MANIFESTS_SOURCE: Final = "manifests"

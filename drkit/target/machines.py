@@ -27,14 +27,14 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
 from drkit.common.values import from_document
 from drkit.config.sections import Server, SshConfig, Target
-from drkit.providers.base import SSH_PORT, ProvisionedMachine
-from drkit.providers.naming import original_name
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.refill import Refill
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.restore_summaries import journal_paths, read_summaries
 from drkit.steps.results import StepResult
+from drkit.target.providers.base import SSH_PORT, ProvisionedMachine
+from drkit.target.providers.naming import original_name
 
 NETWORK_STEP_ID = "network"
 """The step that creates what the machines share."""

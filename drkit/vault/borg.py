@@ -1,9 +1,9 @@
 """The Borg implementation of ``Vault``.
 
-Each operation starts one Borg process through the *guard* (``drkit.borg_internals.guard``). That wrapper records the
-repository's id on first use, and from then on refuses another repository at that address. ``borg_command.py`` builds
-Borg's arguments and explains its failures. ``borg_create.py`` and ``borg_extract.py`` look after the processes that
-stream an archive. Starting Borg takes almost a second over SSH, so ``prepare`` and ``prefetch`` start it early.
+Each operation starts one Borg process through the *guard* (``drkit.vault.borg_internals.guard``). That wrapper records
+the repository's id on first use, and from then on refuses another repository at that address. ``borg_command.py``
+builds Borg's arguments and explains its failures. ``borg_create.py`` and ``borg_extract.py`` look after the processes
+that stream an archive. Starting Borg takes almost a second over SSH, so ``prepare`` and ``prefetch`` start it early.
 
 Where the code tests ``type(error) is …``, it excludes subclasses on purpose. A plain ``DrkitError`` means that the
 failure was not recognized. ``NoRepository``, ``HostKeyError``, ``VaultReadOnly`` and ``VaultConnectionLost`` are
@@ -35,9 +35,8 @@ from urllib.parse import urlsplit
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
-from drkit.borg_internals import guard
 from drkit.cluster import host_keys
-from drkit.common import errors, process, state, watchdog
+from drkit.common import errors, process, stall_timer, state
 from drkit.common.redaction import register_secret
 from drkit.common.retries import Backoff, retry, while_unreachable
 from drkit.common.streams import new_memory_file
@@ -45,11 +44,12 @@ from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
 from drkit.config.volume_section import volume_repositories_url
-from drkit.vault import borg_command, borg_locks, gate
+from drkit.vault import borg_command, borg_locks, commit_pipe
 from drkit.vault.base import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
 from drkit.vault.borg_command import Purpose, Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
 from drkit.vault.borg_extract import Extraction, ResumableRead
+from drkit.vault.borg_internals import guard
 from drkit.vault.local_state import (
     borg_cache_dir,
     forget_interrupted_writer,
@@ -342,7 +342,8 @@ class BorgVault:
     ) -> StoredArchive:
         """Store ``head`` and the rest of a stream as an archive with one file. A failure is not retried.
 
-        Borg reads from a small program, ``gate.py``, which lets it commit only after ``stream.finish`` has returned.
+        Borg reads from a small program, ``commit_pipe.py``, which lets it commit only after ``stream.finish`` has
+        returned.
         """
         creation = _take_alive(self._creations, name) or self._start_creation(name, file_name, delay=None)
         with self._writing(creation):
@@ -403,14 +404,14 @@ class BorgVault:
         return ArchiveImport(borg, stderr, tar, delay)
 
     def _start_creation(self, name: str, file_name: str, delay: SshDelay | None) -> ArchiveCreation:
-        command = [sys.executable, "-I", "-S", gate.__file__]
+        command = [sys.executable, "-I", "-S", commit_pipe.__file__]
         argv = borg_command.create_archive(self.repository, name, file_name=file_name, command=command)
 
         comment = new_memory_file()
-        control, gate_stdin = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with gate_stdin:
+        control, pipe_stdin = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with pipe_stdin:
             try:
-                borg, stderr = self._start(argv, stdin=gate_stdin.fileno(), delay=delay, comment=comment)
+                borg, stderr = self._start(argv, stdin=pipe_stdin.fileno(), delay=delay, comment=comment)
             except BaseException:
                 control.close()
                 comment.close()
@@ -714,7 +715,7 @@ class BorgVault:
     ) -> process.Completed:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
         try:
-            with watchdog.own_deadline():
+            with stall_timer.own_deadline():
                 result = process.run([*BORG, *arguments], name="borg", deadline=timeout, env=env, pass_fds=fds)
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(

@@ -18,11 +18,11 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 
-from drkit.borg_internals import guard
 from drkit.cluster import host_keys
 from drkit.common import errors
 from drkit.common.process import tail
 from drkit.config.sections import VaultSsh
+from drkit.vault.borg_internals import guard
 
 CONNECT_SECONDS = 15
 ALIVE_SECONDS = 15

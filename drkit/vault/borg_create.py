@@ -3,14 +3,16 @@
 ``BorgVault`` starts the process. Over SSH it may do so while the previous archive is still being written. An
 ``SshDelay`` then holds back Borg's requests, so that it does not lock the repository before its turn.
 
-Borg would store a truncated pipe as a success. So ``borg create`` reads from the *gate* (``gate.py``), a small program
-that Borg runs, and commits only if the gate exits with 0. drkit talks to the gate over a control socket:
+Borg would store a truncated pipe as a success. So ``borg create`` reads from the *commit pipe* (``commit_pipe.py``), a
+small program that Borg runs, and commits only if the commit pipe exits with 0. drkit talks to the commit pipe over a
+control socket:
 
-1. drkit sends the stream's file descriptors, and the gate passes their data to Borg.
-2. The gate reports ``SIZE`` from time to time, and ``SIZE SHA256`` at the end of the stream.
-3. drkit answers ``COMMIT`` if the stream's producer has succeeded. Only then does the gate exit with 0.
+1. drkit sends the stream's file descriptors, and the commit pipe passes their data to Borg.
+2. The commit pipe reports ``SIZE`` from time to time, and ``SIZE SHA256`` at the end of the stream.
+3. drkit answers ``COMMIT`` if the stream's producer has succeeded. Only then does the commit pipe exit with 0.
 
-``borg import-tar`` needs no gate: its input is a file in memory that is complete before Borg opens the repository.
+``borg import-tar`` needs no commit pipe: its input is a file in memory that is complete before Borg opens the
+repository.
 """
 
 from __future__ import annotations
@@ -26,11 +28,11 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import IO
 
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.errors import VaultConnectionLost
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
-from drkit.vault import gate
+from drkit.vault import commit_pipe
 from drkit.vault.base import STALL_SECONDS, ArchiveInput
 from drkit.vault.borg_command import EXIT_SECONDS
 
@@ -140,7 +142,7 @@ def write_tar(file: IO[bytes], contents: Mapping[str, bytes]) -> None:
 
 
 class ArchiveCreation(ArchiveProcess):
-    """A running ``borg create`` with its gate's control socket, and the file from which it will read its comment."""
+    """A running ``borg create`` with its commit pipe's control socket, and the file with its comment."""
 
     def __init__(
         self,
@@ -183,17 +185,17 @@ class ArchiveCreation(ArchiveProcess):
         return transfer, self._await_result(STALL_SECONDS)
 
     def close(self) -> None:
-        self._control.close()  # first, so that a waiting gate exits by itself
+        self._control.close()  # first, so that a waiting commit pipe exits by itself
         super().close()
         self._comment.close()
 
     def _await_transfer(
         self, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float
     ) -> TransferResult:
-        """Follow the gate's reports, and confirm the last one if the stream is complete."""
+        """Follow the commit pipe's reports, and confirm the last one if the stream is complete."""
         started = False
         with suppress(ConnectionError):
-            # The gate starts only when Borg has the repository's lock.
+            # The commit pipe starts only when Borg has the repository's lock.
             report = self._next_report(stream=None, timeout=lock_wait + STALL_SECONDS)
 
             while report:
@@ -203,28 +205,28 @@ class ArchiveCreation(ArchiveProcess):
 
                 if sha256:
                     stream.finish()
-                    self._control.send(gate.COMMIT)
+                    self._control.send(commit_pipe.COMMIT)
                     return TransferResult(size=int(size), sha256=sha256, started=True)
                 report = self._next_report(stream, timeout=STALL_SECONDS)
 
-        # Borg and the gate have exited early. Borg's exit status gives the reason.
+        # Borg and the commit pipe have exited early. Borg's exit status gives the reason.
         return TransferResult(size=0, sha256="", started=started)
 
     def _next_report(self, stream: ArchiveInput | None, timeout: float) -> bytes:
-        """Return the gate's next report, or no bytes if it has exited.
+        """Return the commit pipe's next report, or no bytes if it has exited.
 
-        A stall is blamed on the side that causes it. While the stream has no data, the source's watchdog applies.
+        A stall is blamed on the side that causes it. While the stream has no data, the source's stall timer applies.
         That is the deadline for progress of the source that this thread backs up. Otherwise ``timeout`` applies to
         the vault. ``stream`` is None before the first report, when only the vault can cause the wait.
         """
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
-            waits_for_source = stream and watchdog.is_watched() and not _is_readable(stream.fileno(), seconds=0)
+            waits_for_source = stream and stall_timer.is_watched() and not _is_readable(stream.fileno(), seconds=0)
             if waits_for_source:
-                watchdog.current_watchdog().require_progress()
+                stall_timer.current_timer().require_progress()
                 deadline = time.monotonic() + timeout
             else:
-                watchdog.note_progress()
+                stall_timer.note_progress()
 
             if _is_readable(self._control.fileno(), seconds=_POLL_SECONDS):
                 return self._control.recv(_MAX_REPORT_BYTES)

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from drkit.common import errors, process, watchdog
+from drkit.common import errors, process, stall_timer
 from drkit.common.retries import Policy, retry
 from drkit.common.streams import ReadAhead
 from drkit.common.waiting import poll
@@ -60,7 +60,7 @@ class Extraction:
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or no bytes at the end. Only the first call allows for the wait for the lock."""
         try:
-            with watchdog.own_deadline():
+            with stall_timer.own_deadline():
                 block = self._output.read(size, timeout=self._timeout)
         except TimeoutError as timeout:
             message = f"vault {self._vault}: no data received for {self._timeout:.0f} s"

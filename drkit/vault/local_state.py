@@ -19,7 +19,6 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from drkit.borg_internals.guard import NONCES_PER_SECOND
 from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoRepository, VaultLocked
@@ -27,6 +26,7 @@ from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.vault.base import Vault
 from drkit.vault.borg_command import BorgPaths
+from drkit.vault.borg_internals.guard import NONCES_PER_SECOND
 
 # Files in Borg's security directory: the next free counter value in hex, and the time of the newest known manifest.
 _NONCE = "nonce"
@@ -34,7 +34,7 @@ _TIMESTAMP = "manifest-timestamp"
 
 
 def repository_id_file(identity: str) -> Path:
-    """Return the file in which ``drkit.borg_internals.guard`` records the id of the repository at a vault's address."""
+    """Return the file in which the guard records the id of the repository at a vault's address."""
     return state.state_dir() / "vaults" / f"{identity}.repository"
 
 

@@ -26,9 +26,9 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.common import process
+from drkit.common.stall_timer import StallTimer
 from drkit.common.state import workspace
 from drkit.common.waiting import poll
-from drkit.common.watchdog import Watchdog
 from drkit.config.sections import VaultSsh
 from drkit.vault import borg_command, ssh_wrapper
 from drkit.vault.borg_command import Purpose
@@ -113,7 +113,7 @@ class Multiplexer:
 
             if self._master is None:
                 # All sources share the connection, so it must outlive a canceled one that has happened to open it.
-                Watchdog(math.inf).run_here(lambda: self._start_master(directory))
+                StallTimer(math.inf).run_here(lambda: self._start_master(directory))
 
     def _give_way_when_idle(self, demand: SharedFlag, in_use: SharedFlag, released: threading.Event) -> None:
         while not released.wait(_IDLE_POLL_SECONDS):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from docker.errors import DockerException
 
 from drkit.common.errors import PreflightFailed
-from drkit.providers.power_control import BalancerCheck
+from drkit.target.providers.power_control import BalancerCheck
 from drkit_lab import docker_engine, routing_config, running
 from drkit_lab.topology import ContainerRole
 

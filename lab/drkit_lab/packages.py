@@ -20,11 +20,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from drkit.cluster.node_runtime.debian_mirror import apt_mirror
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
-from drkit.downloads.unpack import install_conda_packages
-from drkit.node_runtime.debian_mirror import apt_mirror
+from drkit.sources.downloads.unpack import install_conda_packages
 from drkit_lab.image_recipes import DEBIAN_SUITE
 
 KUBERNETES_PROGRAMS = (

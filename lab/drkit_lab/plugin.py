@@ -9,9 +9,9 @@ from pathlib import Path
 
 from drkit.cluster.views.workloads import WorkloadView
 from drkit.common.progress import Reporter
-from drkit.providers.base import Provider
-from drkit.providers.plugins import ProviderPlugin
-from drkit.providers.power_control import BalancerCheck, PowerControl
+from drkit.target.providers.base import Provider
+from drkit.target.providers.plugins import ProviderPlugin
+from drkit.target.providers.power_control import BalancerCheck, PowerControl
 from drkit_lab import containers, docker_engine
 from drkit_lab.balancer_checks import read_lab_health_checks
 from drkit_lab.provider import LabPower, LabProvider

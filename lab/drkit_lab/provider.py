@@ -23,8 +23,8 @@ from docker.models.containers import Container
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.common.progress import Reporter
-from drkit.providers import naming
-from drkit.providers.base import (
+from drkit.target.providers import naming
+from drkit.target.providers.base import (
     ADOPTED,
     AGENT,
     HEALTHY,
@@ -44,7 +44,7 @@ from drkit.providers.base import (
     ResourceResult,
     TargetHealth,
 )
-from drkit.providers.power_control import (
+from drkit.target.providers.power_control import (
     BalancerAttachment,
     BalancerCheck,
     PowerControlSpec,

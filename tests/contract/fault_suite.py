@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
+from drkit.availability.drill.faults.base import Fault
 from drkit.common.errors import FaultFailed
-from drkit.drill.faults.base import Fault
 from tests.support.waiting import until
 
 FaultFactory = Callable[[], Fault]

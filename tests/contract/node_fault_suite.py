@@ -7,11 +7,11 @@ from typing import Any, ClassVar
 
 import pytest
 
-from drkit.drill import inject_faults
-from drkit.drill.faults.base import FaultContext
-from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.resolved_scenario import Injection
+from drkit.availability.drill import inject_faults
+from drkit.availability.drill.faults.base import FaultContext
+from drkit.availability.drill.faults.cleanup import revert_leftovers
+from drkit.availability.drill.faults.revert_timer import RevertTimer
+from drkit.availability.drill.resolved_scenario import Injection
 from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
 from tests.support.lab.machine import NAME, Machine
 
@@ -44,7 +44,7 @@ class NodeFaultSuite(FaultSuite):
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Skip the commands that inject the fault."""
-        monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
+        monkeypatch.setattr(RevertTimer, "run_while_armed", lambda *_, **__: "done")
 
     def test_cleanup_reverts_leftover_fault_once(
         self, make_fault: FaultFactory, has_effect: EffectCheck, machine: Machine

@@ -8,8 +8,8 @@ import pytest
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import PreflightFailed
-from drkit.providers.base import DesiredResources, DnsRecordSet, Provider
-from drkit.providers.resource_planner import for_rehearsal
+from drkit.target.providers.base import DesiredResources, DnsRecordSet, Provider
+from drkit.target.providers.resource_planner import for_rehearsal
 
 
 class ProviderSuite:

@@ -14,27 +14,27 @@ from typing import Any, Self
 
 import pytest
 
+from drkit.backup.browse.inspect_points import show_point
 from drkit.backup.descriptor_budget import MAX_DETAILS_BYTES
 from drkit.backup.transfer_sources import start_transfers
-from drkit.browse.inspect_points import show_point
+from drkit.backup.verify.run import VerifyReport, VerifyRequest, verify
 from drkit.cli.restore_options import parse_taken
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, LossNotAccepted, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import PlainReporter
-from drkit.common.watchdog import current_watchdog, is_watched
+from drkit.common.stall_timer import current_timer, is_watched
 from drkit.config.command_section import VerifyConfig
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_kind import VerifyCall
 from drkit.restore.report import PlanPreview
 from drkit.restore.run import preview_restore, restore, resume
 from drkit.service.status.model import ACCEPTABLE
 from drkit.service.status.run import read_status
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.kinds import KINDS, discover_kind
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.verify.run import VerifyReport, VerifyRequest, verify
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import KIND_NAMES, NEIGHBOR, EveryKind, every_kind
 from tests.support.stages import not_applicable
@@ -66,7 +66,7 @@ VERIFY_FAULTS: dict[str, Exception | None] = {
 def shorten_deadline() -> None:
     """Spare the test the wait. Healthy work keeps the default, which no busy machine exceeds."""
     assert is_watched()
-    current_watchdog().seconds = 0.1
+    current_timer().seconds = 0.1
 
 
 def hang(*_: object) -> None:

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
+from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.common.progress import PlainReporter
 from drkit.config.loader import update_config
-from drkit.restore import live_changes
 from drkit.restore.extract_files import extract
 from drkit.restore.run import restore
-from drkit.restore.undo_run import undo
+from drkit.restore.undo import live_changes
+from drkit.restore.undo.run import undo
 from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
 from drkit.vault.site import open_site
-from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, NAMESPACES

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.accept.loss import accept_losses, list_losses, only_reads_vaults
+from drkit.backup.accept.loss import accept_losses, list_losses, only_reads_vaults
 from drkit.cli.common import confirm_by_name
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding

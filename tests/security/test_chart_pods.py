@@ -19,11 +19,11 @@ from drkit.common.findings import Finding
 from drkit.config.loader import update_config
 from drkit.config.model import Config
 from drkit.config.sections import IN_CLUSTER
+from drkit.service.console.server.settings import DEFAULT_PORT, ServerSettings
 from drkit.setup.chart.secrets import KEYS_SECRET, WRITE_TOKENS_SECRET
 from drkit.setup.checks.permissions import permission_checks
-from drkit.sources.objects.gate.model import Gate, GateStage, Passes
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
-from drkit.web.server.settings import DEFAULT_PORT, ServerSettings
+from drkit.target.gate.model import Gate, GateStage, Passes
 from tests.support.chart import COMPONENTS, EVERY_OPTION, REQUIRED, USER, Installation, Values, render
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import memory_api

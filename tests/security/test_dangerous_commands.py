@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.config.loader import load_config
-from drkit.providers.base import ProvisionedMachine
-from drkit.providers.resource_planner import for_rehearsal
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.results import StepResult
+from drkit.target.providers.base import ProvisionedMachine
+from drkit.target.providers.resource_planner import for_rehearsal
 from drkit.vault.borg import open_vaults
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster

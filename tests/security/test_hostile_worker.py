@@ -15,11 +15,11 @@ import pytest
 
 from drkit.backup.create_point import create_point
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.workloads.claims import node_names
 from drkit.common.clock import SystemClock
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.sources.volumes.agent.protocol import Disconnected, Failure, Frame, Progress, Result, encode_frame
-from drkit.sources.volumes.claims import node_names
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.repository_routes import RelayedRoute
 from drkit.vault.borg import BorgVault

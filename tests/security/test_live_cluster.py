@@ -17,10 +17,10 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import PreflightFailed
 from drkit.config.health_section import HealthUrl
 from drkit.config.sections import ClusterConfig, Server, SshConfig
-from drkit.providers.ssh import SshProvider
-from drkit.restore.fencing import MovedTraffic
+from drkit.restore.cutover.fencing import MovedTraffic
 from drkit.target.admin_api import AdminApi, ConfiguredApi, open_api_access
 from drkit.target.machines import TargetMachines
+from drkit.target.providers.ssh import SshProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.node_suite import shell_host
 from tests.support.hetzner import old_cluster

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from drkit.backup.copies.run import CopyRequest, copy_backups
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.progress import PlainReporter
 from drkit.config.loader import update_config
-from drkit.copy.run import CopyRequest, copy_backups
 from drkit.vault.copies.index import CopiedArchive
 from drkit.vault.copies.upload import CopyUpload
 from drkit.vault.points.signing import load_or_create_signer

@@ -14,6 +14,7 @@ from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
+from drkit.cluster.workloads import claims
 from drkit.common.check_runner import run_check
 from drkit.common.errors import SourceFailed
 from drkit.common.findings import Finding
@@ -22,7 +23,6 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.setup.checks.permissions import permission_checks
 from drkit.sources.postgres import cnpg_databases
-from drkit.sources.volumes import claims
 from drkit.vault.borg import open_vaults
 from tests.support.chart import REQUIRED
 from tests.support.kube import cnpg_instances, volume_objects

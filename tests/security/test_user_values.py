@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from drkit.browse.inspect_points import public_descriptor
+from drkit.backup.browse.inspect_points import public_descriptor
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.object_diff import diff_objects
 from drkit.cluster.sql.redaction import public_messages, public_statement

@@ -19,16 +19,16 @@ from flask.testing import FlaskClient
 
 from drkit.common.errors import UsageError
 from drkit.common.progress import PlainReporter
+from drkit.service.console.console_request import ConsoleCall
+from drkit.service.console.known_requests import KNOWN_REQUESTS
+from drkit.service.console.mailbox import Mailbox
+from drkit.service.console.pages.jobs import StartJobs
+from drkit.service.console.pages.plan import PlanRestore
+from drkit.service.console.pages.reports import ListRunbooks, ShowStatus
+from drkit.service.console.server import login
+from drkit.service.console.server.console_app import create_app
+from drkit.service.console.server.settings import ServerSettings
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
-from drkit.web.console_request import ConsoleCall
-from drkit.web.known_requests import KNOWN_REQUESTS
-from drkit.web.mailbox import Mailbox
-from drkit.web.pages.jobs import StartJobs
-from drkit.web.pages.plan import PlanRestore
-from drkit.web.pages.reports import ListRunbooks, ShowStatus
-from drkit.web.server import login
-from drkit.web.server.console_app import create_app
-from drkit.web.server.settings import ServerSettings
 from drkit_lab.ports import free_port
 from tests.support.console import running_console
 from tests.support.site import PASSPHRASE, Site
@@ -138,7 +138,7 @@ _ATTACKER = """
 import json, os, socket, sys
 from pathlib import Path
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
-from drkit.web.server.confinement import confine
+from drkit.service.console.server.confinement import confine
 directory, key = ConsoleDirectory(Path(sys.argv[1])), Path(sys.argv[2])
 confine(directory, has_own_container=False)
 attempts = {
@@ -219,7 +219,7 @@ def test_first_visitor_of_a_container_logs_in_with_an_earlier_link(mailbox: Mail
         "has_own_container": True,
     }
 
-    with subprocess.Popen([sys.executable, "-I", "-m", "drkit.web.server", json.dumps(settings)]) as server:
+    with subprocess.Popen([sys.executable, "-I", "-m", "drkit.service.console.server", json.dumps(settings)]) as server:
         try:
             until(lambda: f":{port:04X} 00000000:0000 0A" in Path("/proc/net/tcp").read_text())
             tokens = (login.issue_token(mailbox.directory), before_the_start)

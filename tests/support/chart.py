@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 import yaml
 
+from drkit.backup.recovery_key.key import Address, RecoveryKey, generate_secret, record_file, write_record
 from drkit.cluster.kube.access_review import ApiPermission, role_permissions
 from drkit.cluster.kube.api import Object
 from drkit.common import state
@@ -24,7 +25,6 @@ from drkit.config.in_pod import COMPONENT_VARIABLE, KEYS_DIRECTORY, RECOVERY_REC
 from drkit.config.loader import load_config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import Secret
-from drkit.recovery.key import Address, RecoveryKey, generate_secret, record_file, write_record
 from drkit.setup.chart.secrets import SecretEntries, collect_secrets
 from drkit.vault.points import signing
 from drkit_lab.packages import HELM_VERSION, ensure_helm

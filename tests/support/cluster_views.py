@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
+from drkit.availability.drill.snapshot import ClusterSnapshot
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import ObjectView, StatusCondition
 from drkit.cluster.views.cluster import ALL_VIEWS
@@ -13,7 +14,6 @@ from drkit.cluster.views.network import ServicePort, ServiceView
 from drkit.cluster.views.nodes import NodeAddress, NodeView
 from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import PostgresView
-from drkit.drill.snapshot import ClusterSnapshot
 
 
 def views_of(documents: Mapping[str, Iterable[Object]]) -> list[ObjectView]:

@@ -13,8 +13,8 @@ from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit.drill import history
-from drkit.drill.record import record_journal
+from drkit.availability.drill import history
+from drkit.availability.drill.record import record_journal
 from tests.support.drill import example
 from tests.support.site import Site, finish
 

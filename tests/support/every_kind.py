@@ -18,8 +18,8 @@ from drkit.backup.create_point import BackupOutcome
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.datastore_type import K3sServerInspection
 from drkit.config.loader import load_config
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.kinds import KINDS, discover_sources
 from drkit.target.admin_api import AdminApi
 from drkit.vault.points.signing import load_or_create_signer, load_verifier

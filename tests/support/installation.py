@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from drkit.downloads.unpack import install_conda_packages
+from drkit.sources.downloads.unpack import install_conda_packages
 from drkit_lab.image_recipes import oci_architecture
 from drkit_lab.packages import debian_mirror
 from tests.support import ROOT

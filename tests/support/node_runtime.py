@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
+from drkit.cluster.node_runtime.__main__ import main as bundle
+from drkit.cluster.node_runtime.archive import BUNDLED, VERSION
 from drkit.cluster.nodes.base import WatchedProcess
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.runtime import ensure_runtime
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.node_runtime.__main__ import main as bundle
-from drkit.node_runtime.archive import BUNDLED, VERSION
 from drkit_lab.packages import cache_for_servers
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.ssh_logins import host_ssh_settings

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from drkit.borg_internals import guard
+from drkit.vault.borg_internals import guard
 
 
 def descendants(pid: int) -> list[int]:

@@ -9,9 +9,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
+from drkit.backup.recovery_key.key import SECRET_PREFIX, require_record
+from drkit.backup.recovery_key.store import VaultStore, open_store
 from drkit.config.loader import load_config
-from drkit.recovery.key import SECRET_PREFIX, require_record
-from drkit.recovery.store import VaultStore, open_store
 from drkit.vault.borg import repository_from_config
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.site import Site

@@ -20,17 +20,17 @@ from drkit.common.errors import DrkitError
 def create_clients(address: str, pinned: bytes) -> dict[str, Callable[[], object]]:
     from prometheus_client import CollectorRegistry, push_to_gateway
 
+    from drkit.availability.drill.probes.client import create_tls_context
     from drkit.cluster import health_urls
     from drkit.cluster.kube.client import connect
     from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
     from drkit.common import process
     from drkit.common.progress import PlainReporter
     from drkit.config.copy_section import CopyConfig
-    from drkit.drill.probes.client import create_tls_context
-    from drkit.providers.hetzner.cloud_api import HetznerApi
     from drkit.service.monitor.alerts import Notification
     from drkit.service.monitor.channels import AppriseServices, PingClient
     from drkit.sources.k3s.network import tailscale
+    from drkit.target.providers.hetzner.cloud_api import HetznerApi
     from drkit.vault.copies.bucket import LockedBucket
 
     url = f"https://{address}"

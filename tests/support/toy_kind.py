@@ -6,10 +6,10 @@ from pathlib import Path
 
 from drkit.common.findings import Finding
 from drkit.common.streams import MemoryStream
-from drkit.interfaces.restorer import Restorer
-from drkit.interfaces.source import Details, Source
-from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.sources.interfaces.restorer import Restorer
+from drkit.sources.interfaces.source import Details, Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.steps.base import Step, StepCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import StepResult

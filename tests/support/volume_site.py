@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 from drkit.backup.create_point import create_point
+from drkit.backup.verify.archives import restore_or_read
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.base import Node
@@ -30,7 +31,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.config.sections import Target
-from drkit.interfaces.source_kind import VerifyCall
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.volumes import node_agent, steps
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.source import ClaimSource
@@ -41,7 +42,6 @@ from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.signing import load_or_create_signer
 from drkit.vault.site import open_site
-from drkit.verify.archives import restore_or_read
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
 from tests.support.waiting import until

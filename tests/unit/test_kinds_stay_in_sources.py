@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from drkit.interfaces.source_kind import SourceKind
+from drkit.sources.interfaces.source_kind import SourceKind
 from drkit.sources.kinds import KINDS
 from tests.support import ROOT
 
@@ -20,13 +20,13 @@ OTHER_MEANINGS = {
     ("providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
     ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",
-    ("providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",
+    ("target/providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",
     ("cluster/kube/", "command"): "a field of Kubernetes",
-    ("traffic/external_dns.py", "command"): "a field of Kubernetes",
+    ("target/traffic/external_dns.py", "command"): "a field of Kubernetes",
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
-    ("rehearsal/forecast.py", "volumes"): "Hetzner's block storage",
-    ("rehearsal/outside_needs.py", "volumes"): "a field of Kubernetes",
+    ("restore/rehearsal/forecast.py", "volumes"): "Hetzner's block storage",
+    ("restore/rehearsal/outside_needs.py", "volumes"): "a field of Kubernetes",
 }
 
 

@@ -24,7 +24,7 @@ from urllib3.exceptions import HTTPError, NewConnectionError, SSLError
 from drkit import __version__
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.kubeconfig import ApiAccess, CredentialProvider, official_client
-from drkit.common import process, retries, watchdog
+from drkit.common import process, retries, stall_timer
 from drkit.common.certificate_authorities import find_certificate_error
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, KubeUnreachable
@@ -286,17 +286,17 @@ class HttpTransport:
     ) -> _Reply:
         """Send a request once, and read the complete response.
 
-        A response counts as progress for this thread's watchdog, which cancels work that has stalled.
+        A response counts as progress for this thread's stall timer, which cancels work that has stalled.
         """
         self._rate_limiter.wait()
-        watchdog.raise_if_canceled()
+        stall_timer.raise_if_canceled()
         if process.is_stopping():
             raise KeyboardInterrupt
 
         with self._call(self._shared_client(), method, path, headers, body) as response:
             content = _read_body(response, max_bytes)
 
-        watchdog.note_progress()
+        stall_timer.note_progress()
         return _Reply(KubeResponse(response.status, content), response.headers.get("Retry-After", ""))
 
     @contextmanager

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from typing import IO, Protocol
 
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.errors import NodeUnreachable, SourceFailed
 from drkit.common.process import Completed, DeadlineExceeded
 from drkit.common.redaction import mask
@@ -303,12 +303,12 @@ class WatchedNode(ABC):
     @contextmanager
     def _running(self, argv: Sequence[str], size: int, deadline: float | None) -> Iterator[WatchedProcess]:
         """Start a program that is terminated when the block is left, or when this thread's work is canceled."""
-        watchdog.raise_if_canceled()
+        stall_timer.raise_if_canceled()
 
-        with closing(self._start(argv, size, deadline)) as running, watchdog.on_cancel(running.disconnect):
+        with closing(self._start(argv, size, deadline)) as running, stall_timer.on_cancel(running.disconnect):
             yield running
 
-        watchdog.note_progress()
+        stall_timer.note_progress()
 
     @abstractmethod
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:

@@ -1,4 +1,4 @@
-"""Bringing drkit's own Python and Borg (``node_runtime/``) to a node, which keeps them in a cache.
+"""Bringing drkit's own Python and Borg (``cluster/node_runtime/``) to a node, which keeps them in a cache.
 
 The node needs only a shell, the core utilities, find, flock, tar and gzip. A runtime appears under its name only after
 it has run there once. The digests of its files are checked daily and after a reboot, and a damaged one is replaced.
@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
+from drkit.cluster.node_runtime.archive import ARCHITECTURES, BUNDLED, VERSION, Archive, find_archive, write_archive
+from drkit.cluster.node_runtime.debian_mirror import MIRROR_VARIABLE
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.state import cache_dir
 from drkit.common.text_format import printable_name, shorten
-from drkit.node_runtime.archive import ARCHITECTURES, BUNDLED, VERSION, Archive, find_archive, write_archive
-from drkit.node_runtime.debian_mirror import MIRROR_VARIABLE
 
 _log = logging.getLogger(__name__)
 
@@ -127,7 +127,7 @@ def ensure_python(node: Node) -> str:
         return sys.executable
 
     known = _known.setdefault(node, _KnownRuntime())
-    with watchdog.own_deadline(), known.lock:
+    with stall_timer.own_deadline(), known.lock:
         if not known.python:
             known.python = f"{ensure_runtime(node, DIRECTORIES)}/{VERSION}/bin/python"
         return known.python

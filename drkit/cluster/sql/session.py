@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from drkit.cluster.kube.api import CONNECTION_LOST, PodProcess
 from drkit.cluster.sql.redaction import public_messages, public_reason
-from drkit.common import watchdog
+from drkit.common import stall_timer
 from drkit.common.errors import SourceFailed
 
 Row = tuple[Any, ...]
@@ -409,7 +409,7 @@ class PsqlSession:
         message_lines = []
         while (line := self._read_line()) != marker:
             message_lines.append(line)
-        watchdog.note_progress()
+        stall_timer.note_progress()
 
         if failed != "false":
             raise StatementFailed("\n".join(message_lines), sqlstate, lost=not sqlstate)
@@ -441,7 +441,7 @@ class PsqlSession:
             raise self._exit_error()
 
         self._bytes_left -= len(block)
-        watchdog.note_progress(len(block))
+        stall_timer.note_progress(len(block))
         if self._bytes_left < 0:
             raise StatementFailed(f"psql returned more than {MAX_OUTPUT_BYTES} bytes for one statement")
 

@@ -202,7 +202,7 @@ def _execute(policy: SandboxPolicy, argv: list[str], protected: tuple[int, ...])
         argv = [*_bubblewrap_prefix(policy, allowed_calls.export()), *argv]
     else:
         restrict_paths(read=policy.read, write=[*policy.write, *_DEVICES], sockets=policy.sockets)
-        signal_guard(protected).load()
+        signal_filter(protected).load()
         allowed_calls.load()
 
     environment = {name: value for name, value in os.environ.items() if name.startswith(_INHERITED_PREFIXES)}
@@ -363,7 +363,7 @@ def _add_file_rules(rules: SeccompFilter) -> None:
         rules.add(ALLOW, "ioctl", argument_is(1, request))
 
 
-def signal_guard(protected: tuple[int, ...]) -> SeccompFilter:
+def signal_filter(protected: tuple[int, ...]) -> SeccompFilter:
     """Return a filter that denies signals to the ``protected`` process ids and to process groups.
 
     Landlock allows such signals before Linux 6.12.

@@ -22,14 +22,14 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from drkit.availability.drill import history
+from drkit.availability.drill.report.suite import SuiteResult
 from drkit.common import process, state
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.values import Timestamp, Value, to_document
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.model import Config
-from drkit.drill import history
-from drkit.drill.report.suite import SuiteResult
 from drkit.service.command_output import CommandOutput, summarize_run
 from drkit.service.in_cluster.chart_release import AWAY_DRILLS, ChartRelease
 from drkit.service.monitor.job_events import DRILLS, JobOutcome

@@ -14,7 +14,6 @@ from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
 from drkit.config.model import Config
-from drkit.interfaces.continuous_archive import archive_until
 from drkit.service.in_cluster.away_drills import release_if_abandoned
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.cronjob_pod import wait_for_adoption
@@ -28,6 +27,7 @@ from drkit.service.schedule.heartbeat import sending_heartbeats
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.service.schedule.run_jobs import create_context
+from drkit.sources.interfaces.continuous_archive import archive_until
 from drkit.sources.kinds import continuous_archives, release_unused
 from drkit.vault.borg_command import Purpose
 from drkit.vault.site import open_site

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from drkit.availability.drill.revert import revert_drills
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.common.errors import FaultFailed, PreflightFailed
@@ -16,7 +17,6 @@ from drkit.common.progress import Reporter
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import own_component, read_pod_setup
 from drkit.config.loader import load_config
-from drkit.drill.revert import revert_drills
 from drkit.restore.rehearsals import rehearsing
 from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
 from drkit.service.schedule.job_queue import JobQueue

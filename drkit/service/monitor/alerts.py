@@ -89,7 +89,7 @@ class AlertChanges:
     reminders: tuple[Finding, ...] = ()
     resolved: Mapping[str, SentAlert] = field(default_factory=dict)
     resolved_silently: frozenset[str] = frozenset()
-    """Keys of alerts that are resolved while their outage lasts, or while recovery notifications are disabled."""
+    """Keys of alerts that are resolved while their outage lasts, or while such notifications are disabled."""
     joined: Mapping[str, SentAlert] = field(default_factory=dict)
     """For each alert that becomes part of an outage, the message that the user already has about that."""
 
@@ -274,7 +274,7 @@ def _job_alerts(event: JobEvent) -> Observation:
     failing_key = f"job/{event.job}"
     missed_key = f"job/{event.job}/missed"
 
-    if event.change in {JobChange.SUCCESS, JobChange.RECOVERY}:
+    if event.change in {JobChange.SUCCESS, JobChange.RESOLVED}:
         return Observation(active=[], resolved_keys=[failing_key, missed_key])
     if event.change is JobChange.INTERRUPTED:
         return Observation(active=[], resolved_keys=[])

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 
+from drkit.backup.verify.recoverability import DAY, longest_interval, max_age
 from drkit.common import state
 from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.findings import Finding
@@ -22,7 +23,6 @@ from drkit.config.model import Config
 from drkit.config.sections import SOURCE_GROUPS, Secret
 from drkit.service.monitor.job_events import BACKUP
 from drkit.vault.points.archive_names import slug
-from drkit.verify.recoverability import DAY, longest_interval, max_age
 
 NOTIFICATION = "notification"
 SWITCH = "dead man's switch"

@@ -55,7 +55,7 @@ class JobChange(StrEnum):
     FAILURE = "failure"
     """The first of consecutive failures."""
     STILL_FAILING = "still-failing"
-    RECOVERY = "recovery"
+    RESOLVED = "recovery"
     MISSED = "missed"
     """Due runs did not start, for example while the machine was off. One run replaces all of them."""
     INTERRUPTED = "interrupted"
@@ -122,7 +122,7 @@ def classify_change(outcome: JobOutcome, previous: JobHealth) -> JobChange:
 
     was_failing = previous is JobHealth.FAILING
     if outcome is JobOutcome.DONE:
-        return JobChange.RECOVERY if was_failing else JobChange.SUCCESS
+        return JobChange.RESOLVED if was_failing else JobChange.SUCCESS
     return JobChange.STILL_FAILING if was_failing else JobChange.FAILURE
 
 

@@ -62,7 +62,7 @@ _LOCK_WAIT_SECONDS = 60.0
 _PING_LOCK_SECONDS = 120.0
 _PING_SIGNALS: dict[JobChange, PingSignal] = {
     JobChange.SUCCESS: "success",
-    JobChange.RECOVERY: "success",
+    JobChange.RESOLVED: "success",
     JobChange.FAILURE: "fail",
     JobChange.STILL_FAILING: "fail",
 }

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from datetime import datetime
 
+from drkit.backup.verify.recoverability import longest_interval, max_age
 from drkit.common.progress import make_log
 from drkit.config.model import Config
 from drkit.config.sections import SOURCE_GROUPS
 from drkit.service.monitor.job_events import BACKUP, JobHealth
 from drkit.service.schedule.job_records import JobRecord, JobStore, adoption_time
-from drkit.verify.recoverability import longest_interval, max_age
 
 
 def find_hidden_problems(config: Config, succeeded: str, now: datetime) -> list[str]:

@@ -18,7 +18,7 @@ from typing import NoReturn
 from drkit.common import process, shutdown
 from drkit.common.errors import DrkitError
 from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, Log, LogLevel, Reporter
-from drkit.interfaces.continuous_archive import archive_until
+from drkit.sources.interfaces.continuous_archive import archive_until
 from drkit.sources.kinds import continuous_archives
 from drkit.vault.site import Site, open_site
 

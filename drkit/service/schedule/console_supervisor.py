@@ -1,7 +1,7 @@
 """Start the worker that answers the web console when a request is waiting.
 
 The console's web server has no keys. It leaves each request as a file, and a separate process, the worker, writes the
-answer. The worker exits when it is idle. ``drkit.web`` describes the design.
+answer. The worker exits when it is idle. ``drkit.service.console`` describes the design.
 The scheduler watches for requests. While no scheduler is running, ``drkit web`` does that itself.
 """
 

@@ -22,9 +22,9 @@ from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.secrets import ENVIRONMENT_FILE
 from drkit.config.sections import Secret
-from drkit.providers.plugins import is_disposable
 from drkit.service.schedule.job_records import read_scheduler_facts
 from drkit.service.schedule.systemd_unit import generate_unit, setup_marker
+from drkit.target.providers.plugins import is_disposable
 from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)

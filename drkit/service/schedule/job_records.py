@@ -19,6 +19,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from drkit.backup.verify import recoverability
 from drkit.common import state
 from drkit.common.errors import DrkitError, Interrupted, VaultLocked, VaultUnreachable
 from drkit.common.findings import Finding
@@ -41,7 +42,6 @@ from drkit.service.schedule.jobs import (
 )
 from drkit.service.status.facts import JobFacts, SchedulerFacts
 from drkit.vault.points import archive_names
-from drkit.verify import recoverability
 
 TRANSIENT_EXIT_CODES = frozenset({VaultUnreachable.exit_code, VaultLocked.exit_code})
 """These errors are always transient. Other errors mark themselves as transient in the command's JSON output."""

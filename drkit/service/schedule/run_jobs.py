@@ -14,6 +14,8 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from drkit.backup.recovery_key.key import read_record
+from drkit.backup.recovery_key.publish import keep_published
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.config_location import find_config
@@ -21,8 +23,6 @@ from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
 from drkit.config.loader import read_config_text
 from drkit.config.model import Config
-from drkit.recovery.key import read_record
-from drkit.recovery.publish import keep_published
 from drkit.service.monitor.job_events import JobListener
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.archiver_process import supervise_wal_archiver

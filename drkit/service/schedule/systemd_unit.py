@@ -10,9 +10,9 @@ from pathlib import Path
 from drkit.common import process, state
 from drkit.config.model import Config
 from drkit.config.secrets import ENVIRONMENT_FILE
-from drkit.downloads.store import ROOT_DIRECTORY
 from drkit.service.schedule.job_process import GRACE_SECONDS
 from drkit.service.schedule.jobs import require_jobs
+from drkit.sources.downloads.store import ROOT_DIRECTORY
 
 _SHUTDOWN_SECONDS = 30.0
 """Extra time for the scheduler to exit after its jobs."""

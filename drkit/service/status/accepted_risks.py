@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 
+from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.common.findings import Finding, Severity
-from drkit.recovery.risk_record import accepted_risks
 from drkit.service.status.model import ACCEPTABLE, ACCEPTED, NO_REHEARSAL, NOT_REHEARSED
 
 RISK = "risk"

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from drkit.backup.recovery_key.check import RECOVERY_KEY
 from drkit.common.findings import Finding, Severity, worst_severity
-from drkit.recovery.check import RECOVERY_KEY
-from drkit.rehearsal.record import Outcome
+from drkit.restore.rehearsal.record import Outcome
 from drkit.service.status.accepted_risks import with_acceptance
 from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies

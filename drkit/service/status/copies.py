@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
+from drkit.backup.copies.run import sources_to_copy
+from drkit.backup.recovery_key.key import read_record
+from drkit.backup.recovery_key.store import bucket_directory
+from drkit.backup.verify.recoverability import DAY, longest_interval, max_age
 from drkit.common.errors import DrkitError, NoSuchPoint
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_age, join_truncated
-from drkit.copy.run import sources_to_copy
-from drkit.recovery.key import read_record
-from drkit.recovery.store import bucket_directory
 from drkit.service.status.facts import CopyFacts
 from drkit.service.status.findings import risk
 from drkit.service.status.model import OVERDUE
@@ -18,7 +19,6 @@ from drkit.vault.copies.index import CopyIndex
 from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.site import Site
-from drkit.verify.recoverability import DAY, longest_interval, max_age
 
 _UNSCHEDULED_SECONDS = 8 * DAY
 """The age limit of a copy that no job renews."""

@@ -19,11 +19,11 @@ from drkit.common.state_files import StateFile
 from drkit.common.text_format import format_age, join_truncated
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.providers.hetzner import storage_box
-from drkit.providers.hetzner.snapshots import Snapshots, read_snapshots
-from drkit.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.service.status.findings import note, risk
 from drkit.service.status.model import ACCEPTABLE
+from drkit.target.providers.hetzner import storage_box
+from drkit.target.providers.hetzner.snapshots import Snapshots, read_snapshots
+from drkit.target.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.vault.borg_command import vault_identity
 from drkit.vault.points.descriptor import SourceEntry
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from drkit.availability.drill import history
+from drkit.availability.drill.verdict import EXCEEDED, INVALID, LOST
 from drkit.common.findings import Finding
-from drkit.drill import history
-from drkit.drill.verdict import EXCEEDED, INVALID, LOST
 from drkit.service.status.facts import DrillFacts
 from drkit.service.status.findings import note, risk
 

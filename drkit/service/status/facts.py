@@ -9,21 +9,21 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Self
 
+from drkit.availability.drill.verdict import Verdict
+from drkit.backup.recovery_key.check import RecoveryKeyFacts
 from drkit.backup.source_history import BackupHistory
+from drkit.backup.verify.known_problems import FailedTrial
+from drkit.backup.verify.read_log import ReadCoverage
+from drkit.backup.verify.recoverability import Recoverability
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.values import PreciseTimestamp, Timestamp
-from drkit.drill.verdict import Verdict
-from drkit.interfaces.continuous_archive import ContinuousStatus
-from drkit.providers.hetzner.storage_box import StorageBox
-from drkit.recovery.check import RecoveryFacts
-from drkit.rehearsal.record import RehearsalRecord
 from drkit.restore.listing import ListedRestore
+from drkit.restore.rehearsal.record import RehearsalRecord
+from drkit.sources.interfaces.continuous_archive import ContinuousStatus
+from drkit.target.providers.hetzner.storage_box import StorageBox
 from drkit.vault.fill_level import Measurement
 from drkit.vault.points.descriptor import Shrinkage
-from drkit.verify.known_problems import FailedTrial
-from drkit.verify.read_log import ReadCoverage
-from drkit.verify.recoverability import Recoverability
 
 
 @dataclass(frozen=True)
@@ -313,7 +313,7 @@ class StatusFacts:
     drills: tuple[DrillFacts, ...] = ()
     """The newest drill of each scenario."""
 
-    recovery: RecoveryFacts | None = None
+    recovery: RecoveryKeyFacts | None = None
     """None if the recovery key was not checked."""
     targets: tuple[Finding, ...] = ()
     """Whether a restore to each target would start."""

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from drkit.backup.recovery_key.check import check_recovery
+from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.source_history import read_backup_history
+from drkit.backup.verify.known_problems import failed_trials, known_problems
+from drkit.backup.verify.recoverability import assess_recoverability
 from drkit.cluster.kube.kubeconfig import official_client
 from drkit.common import process
 from drkit.common.clock import Clock
@@ -14,9 +18,6 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
 from drkit.config.model import Config
-from drkit.providers.hetzner.storage_box import StorageBoxLookup
-from drkit.recovery.check import check_recovery
-from drkit.recovery.risk_record import accepted_risks
 from drkit.restore.listing import list_running_restores
 from drkit.service.schedule import job_records
 from drkit.service.status.copies import read_copy_facts
@@ -35,12 +36,11 @@ from drkit.service.status.vault_keys import read_key_findings
 from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
 from drkit.service.status.verification import configured_deep_interval
 from drkit.sources.kinds import KINDS, read_continuous_status
+from drkit.target.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.vault.linked_archives import LinkedArchives
 from drkit.vault.points.catalog import list_vaults
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.site import Site
-from drkit.verify.known_problems import failed_trials, known_problems
-from drkit.verify.recoverability import assess_recoverability
 
 _BACKGROUND_READS = 4
 

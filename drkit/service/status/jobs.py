@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from drkit.backup.verify.recoverability import LATE_SECONDS
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import format_age
 from drkit.service.monitor.job_events import DRILLS, HARDEN, REAP, REHEARSAL, WAL_LAG
 from drkit.service.status.facts import JobFacts, SchedulerFacts, StatusFacts
 from drkit.service.status.findings import risk
 from drkit.service.status.model import ACCEPTABLE, OVERDUE
-from drkit.verify.recoverability import LATE_SECONDS
 
 EXTERNAL_SCHEDULE = "external-schedule"
 

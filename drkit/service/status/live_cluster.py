@@ -18,10 +18,10 @@ from drkit.common.errors import DrkitError, KubeUnreachable, NodeUnreachable, Ot
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
+from drkit.restore.gitops.report import list_pauses
 from drkit.service.status.facts import Answer, ClusterHealth
 from drkit.service.status.findings import note, risk
-from drkit.sources.objects.gate.admission_policy import read_gate
-from drkit.sources.objects.gitops.report import list_pauses
+from drkit.target.gate.admission_policy import read_gate
 
 _HEALTH_LIMITS = replace(FAIL_FAST_LIMITS, connect_seconds=2.5)
 """One lost packet, which TCP repeats after a second, must not look like a dead cluster."""

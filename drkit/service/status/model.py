@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pydantic import Field
 
+from drkit.backup.recovery_key.check import RecoveryKeyFacts
 from drkit.backup.source_history import BackupHistory, DayMark
+from drkit.backup.verify.recoverability import Recoverability, SourceStatus
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Timestamp, Value
-from drkit.interfaces.continuous_archive import ContinuousStatus
-from drkit.recovery.check import RecoveryFacts
-from drkit.rehearsal.record import Outcome, RehearsalRecord
 from drkit.restore.listing import ListedRestore
+from drkit.restore.rehearsal.record import Outcome, RehearsalRecord
 from drkit.service.status.facts import (
     Answer,
     ClusterHealth,
@@ -22,8 +22,8 @@ from drkit.service.status.facts import (
     StorageFacts,
     VaultFacts,
 )
+from drkit.sources.interfaces.continuous_archive import ContinuousStatus
 from drkit.vault.points.applications import DataItem
-from drkit.verify.recoverability import Recoverability, SourceStatus
 
 SAFE = "safe"
 NOT_REHEARSED = "backed up, rebuild not rehearsed"
@@ -163,7 +163,7 @@ class ClusterStatus(Recoverability):
     """The newest finished rehearsal, or adopted rebuild."""
     continuous: tuple[ContinuousStatus, ...]
     jobs: tuple[JobFacts, ...]
-    recovery: RecoveryFacts | None
+    recovery: RecoveryKeyFacts | None
     history: BackupHistory
 
     @property

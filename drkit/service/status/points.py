@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from drkit.backup.shrinkage import shrinkage_findings
+from drkit.backup.verify.recoverability import INCOMPLETE, UNSEALED
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.service.status.facts import PointFacts, StatusFacts
@@ -17,7 +18,6 @@ from drkit.vault.points.descriptor import OK, Descriptor
 from drkit.vault.points.missing_archives import RecordedArchives, explain_missing_archives, find_missing_archives
 from drkit.vault.points.model import regular_points
 from drkit.vault.site import Site
-from drkit.verify.recoverability import INCOMPLETE, UNSEALED
 
 _KEY_DIGEST_LENGTH = 12
 

@@ -6,15 +6,15 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from drkit.backup.recovery_key.check import check_stored
+from drkit.backup.recovery_key.publish import keep_published
+from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
-from drkit.recovery.check import check_stored
-from drkit.recovery.publish import keep_published
-from drkit.recovery.risk_record import accepted_risks
-from drkit.rehearsal.record import RehearsalRecord
+from drkit.restore.rehearsal.record import RehearsalRecord
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
 from drkit.service.monitor.deliveries import assess_deliveries

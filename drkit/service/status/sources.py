@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
+from drkit.backup.verify.recoverability import UNSCHEDULED_SECONDS, max_age
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_age
 from drkit.config.sections import WAL
@@ -16,7 +17,6 @@ from drkit.sources.kinds import find_kind
 from drkit.vault.linked_archives import describe_unreadable
 from drkit.vault.points.applications import Application, fallback_of
 from drkit.vault.points.descriptor import OK
-from drkit.verify.recoverability import UNSCHEDULED_SECONDS, max_age
 
 
 def assess_sources(facts: StatusFacts) -> tuple[AssessedSource, ...]:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from drkit.backup.verify.recoverability import Recoverability
 from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
@@ -22,7 +23,6 @@ from drkit.service.status.findings import note, risk
 from drkit.service.status.model import ACCEPTABLE
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.verify.recoverability import Recoverability
 
 ONSITE = "onsite"
 ONE_ACCOUNT = "one-account"

@@ -8,22 +8,22 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
+from drkit.backup.recovery_key.risk_record import accepted_risks
+from drkit.backup.verify.recoverability import assess_recoverability
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError
 from drkit.config.loader import load_config
-from drkit.providers.hetzner.storage_box import StorageBoxLookup
-from drkit.recovery.risk_record import accepted_risks
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status
 from drkit.service.status.accepted_risks import risk_name
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.points import read_catalog_views
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
+from drkit.target.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.vault.points.catalog import list_vaults
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.site import open_site
-from drkit.verify.recoverability import assess_recoverability
 
 
 class _Backups(NamedTuple):

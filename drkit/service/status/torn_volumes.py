@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
+from drkit.backup.verify.recoverability import Recoverability
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.service.status.facts import StatusFacts
@@ -14,7 +15,6 @@ from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
 from drkit.sources.volumes.kind import Volumes
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.site import Site
-from drkit.verify.recoverability import Recoverability
 
 
 def read_torn_volumes(site: Site, catalog: Catalog, backups: Recoverability) -> dict[str, str]:

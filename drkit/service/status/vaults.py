@@ -7,21 +7,21 @@ from dataclasses import replace
 from datetime import datetime
 
 from drkit.backup.shrinkage import unaccepted_losses
+from drkit.backup.verify import read_log
+from drkit.backup.verify.recoverability import longest_interval
 from drkit.common.errors import DrkitError, NoRepository, VaultLocked
 from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import DATABASES, WAL
-from drkit.providers.hetzner import storage_box
-from drkit.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.facts import StatusFacts, VaultFacts
 from drkit.service.status.findings import loss, note, risk
 from drkit.service.status.model import NO_VAULT_READABLE, VAULTS_BUSY
 from drkit.service.status.space import MAKE_ROOM_HINT
+from drkit.target.providers.hetzner import storage_box
+from drkit.target.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.vault.points.catalog import Catalog, VaultListings
 from drkit.vault.points.descriptor import Descriptor
-from drkit.verify import read_log
-from drkit.verify.recoverability import longest_interval
 
 
 def read_vault_facts(

@@ -10,17 +10,17 @@ import shlex
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 
+from drkit.backup.verify.recoverability import DEEP_VERIFY_SECONDS, longest_interval, max_age
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_age
 from drkit.config.model import Config
-from drkit.interfaces.trial_restore import READ_NOT_RESTORED
 from drkit.service.monitor.job_events import VERIFY_DEEP
 from drkit.service.status.facts import PointFacts, StatusFacts, VaultFacts
 from drkit.service.status.findings import note, risk
 from drkit.service.status.model import ACCEPTABLE, OVERDUE, AssessedSource, LastVerification
 from drkit.service.status.rehearsals import rebuilt_sources
+from drkit.sources.interfaces.trial_restore import READ_NOT_RESTORED
 from drkit.vault.points.descriptor import RESTORED
-from drkit.verify.recoverability import DEEP_VERIFY_SECONDS, longest_interval, max_age
 
 _DEEP_SUBJECT = "deep-verification"
 _DEEP_COMMAND = "drkit verify --deep"

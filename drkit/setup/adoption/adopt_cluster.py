@@ -18,7 +18,12 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from drkit.backup.recovery_key.addresses import why_outdated
+from drkit.backup.recovery_key.install import move_to_disk
+from drkit.backup.recovery_key.key import read_record
+from drkit.backup.recovery_key.publish import Effort
 from drkit.backup.run import BackupReport, BackupRequest, backup
+from drkit.backup.verify.run import VerifyRequest, describe_deep_verification, verify
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
@@ -28,10 +33,6 @@ from drkit.common.text_format import join_truncated
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import source_names
-from drkit.recovery.addresses import why_outdated
-from drkit.recovery.install import move_to_disk
-from drkit.recovery.key import read_record
-from drkit.recovery.publish import Effort
 from drkit.restore.previous_runs import (
     find_adoptable,
     find_conflicting,
@@ -54,7 +55,6 @@ from drkit.setup.start_jobs import start_jobs
 from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
 from drkit.vault.site import Site, open_site
-from drkit.verify.run import VerifyRequest, describe_deep_verification, verify
 
 _MIN_LOCK_WAIT_SECONDS = 600.0
 """A scheduled backup of the lost nodes holds the vaults until all its connections have timed out."""

@@ -13,17 +13,17 @@ from operator import not_
 
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.config.model import Config
-from drkit.rehearsal.record import Outcome, RehearsalRecord, save_record
-from drkit.rehearsal.restored_data import verified_sources
-from drkit.rehearsal.workloads import check_workloads
+from drkit.restore.rehearsal.record import Outcome, RehearsalRecord, save_record
+from drkit.restore.rehearsal.restored_data import verified_sources
+from drkit.restore.rehearsal.workloads import check_workloads
 from drkit.restore.report import RestoreReport, build_report
 from drkit.service.in_cluster.remote_history import share_rehearsal
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.restore.handover_steps import WorkingBefore
 from drkit.steps.restore_journal import RestoreHistory
 

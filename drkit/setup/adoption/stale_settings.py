@@ -14,11 +14,11 @@ from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import Target
 from drkit.config.setup_names import find_name_owner
-from drkit.providers.hetzner import project
 from drkit.setup.adoption.moved_databases import find_moved_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.target.infrastructure import HETZNER
 from drkit.target.machines import CreatedMachine
+from drkit.target.providers.hetzner import project
 
 
 def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> Iterator[Finding]:

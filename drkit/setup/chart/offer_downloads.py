@@ -11,11 +11,11 @@ from pathlib import Path
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
 from drkit.config.loader import load_config, update_config
-from drkit.downloads.catalog import Download, postgresql_download, server_download
-from drkit.downloads.consent import known_answer
 from drkit.setup.dialog import Dialog
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.kind import Commands
+from drkit.sources.downloads.catalog import Download, postgresql_download, server_download
+from drkit.sources.downloads.consent import known_answer
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.kind import Databases

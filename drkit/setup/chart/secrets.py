@@ -13,6 +13,9 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from drkit.availability.drill.scenario_files import DIRECTORY as SCENARIO_DIRECTORY
+from drkit.backup.recovery_key.collect import SIGNING_KEY, read_reference
+from drkit.backup.recovery_key.key import read_record
 from drkit.cluster import host_keys
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, Object, get_if_exists
@@ -37,9 +40,6 @@ from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
 from drkit.config.secrets import NEXT_SUFFIX, fetch_beside
 from drkit.config.sections import Server
-from drkit.drill.scenario_files import DIRECTORY as SCENARIO_DIRECTORY
-from drkit.recovery.collect import SIGNING_KEY, read_reference
-from drkit.recovery.key import read_record
 from drkit.service.in_cluster.chart_release import SERVICE, ChartRelease
 from drkit.setup.chart.values import require_read_credentials, require_usable_in_pods
 from drkit.vault.points import signing

@@ -26,13 +26,13 @@ from drkit.common.process import DeadlineExceeded, tail
 from drkit.common.text_format import join_truncated
 from drkit.config.command_section import CommandSourceConfig
 from drkit.config.model import Config
-from drkit.interfaces.source_discovery import start_discovery
 from drkit.setup.checks import vaults
 from drkit.setup.checks.permissions import permission_checks
+from drkit.setup.checks.volumes import Discover, volume_checks
 from drkit.sources.commands.source import check_command
+from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.inventory.run import current_inventory, known_databases
 from drkit.sources.postgres.checks import cnpg_checks
-from drkit.sources.volumes.checks import Discover, volume_checks
 from drkit.vault.points.applications import Protection
 
 _MAX_LISTED = 8

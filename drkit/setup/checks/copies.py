@@ -11,18 +11,18 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
+from drkit.backup.copies.run import archived_parts, prove_lock, sources_to_copy
+from drkit.backup.verify.recoverability import longest_interval
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.errors import NoRepository, NoSuchPoint, VaultUnreachable, WrongKey
 from drkit.common.findings import Finding
 from drkit.common.progress import make_reporter
 from drkit.common.text_format import format_age, format_size
 from drkit.config.model import Config
-from drkit.copy.run import archived_parts, prove_lock, sources_to_copy
 from drkit.service.schedule.jobs import CronSchedule, next_due_time
 from drkit.vault.copies.stored import StoredCopy, open_copies
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import open_site
-from drkit.verify.recoverability import longest_interval
 
 _DAY = timedelta(days=1)
 _MONTH = 30 * _DAY

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
+from drkit.backup.recovery_key.key import record_file
 from drkit.common import process
 from drkit.common.check_runner import CheckSpec, passed, warning
 from drkit.common.findings import Finding
@@ -22,7 +23,6 @@ from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.secrets import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.config.sections import Secret
-from drkit.recovery.key import record_file
 from drkit.vault.points.signing import public_key_path
 
 _KEYGEN_SECONDS = 20.0
@@ -71,8 +71,8 @@ def _check_files(config: Config, file: Path | None) -> Finding:
     files = _sensitive_files(config, file)
     readable = sorted(str(path) for path in files.private if _others_can_read(path))
 
-    guarded_paths = _existing_with_parents(files.private | files.trusted)
-    writable = sorted(str(path) for path in guarded_paths if _others_can_write(path))
+    protected_paths = _existing_with_parents(files.private | files.trusted)
+    writable = sorted(str(path) for path in protected_paths if _others_can_write(path))
 
     problems: list[str] = []
     fixes = []

@@ -10,8 +10,8 @@ from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
 from drkit.setup.checks.hetzner import NewestTopology
-from drkit.traffic.accounts import DnsAccounts
-from drkit.traffic.model import recorded_traffic
+from drkit.target.traffic.accounts import DnsAccounts
+from drkit.target.traffic.model import recorded_traffic
 
 _SECONDS = 120.0
 _NAMES_SHOWN = 10

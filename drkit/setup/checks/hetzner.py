@@ -23,15 +23,15 @@ from drkit.common.progress import PlainReporter
 from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import Secret, Target
-from drkit.providers import factory
-from drkit.providers.hetzner import project, storage_box
-from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
-from drkit.providers.hetzner.provider import preflight_warnings
-from drkit.providers.hetzner.tokens import probe_token
-from drkit.providers.plugins import is_disposable
-from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.sources.kinds import kind_of
 from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_settings, with_ssh_settings
+from drkit.target.providers import factory
+from drkit.target.providers.hetzner import project, storage_box
+from drkit.target.providers.hetzner.cloud_api import HetznerApi, parsing_responses
+from drkit.target.providers.hetzner.provider import preflight_warnings
+from drkit.target.providers.hetzner.tokens import probe_token
+from drkit.target.providers.plugins import is_disposable
+from drkit.target.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog, signing
 

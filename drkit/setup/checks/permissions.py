@@ -26,8 +26,8 @@ from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
 from drkit.config.sections import CnpgDatabase
-from drkit.providers.plugins import is_disposable
 from drkit.sources.inventory.record import last_inventory
+from drkit.target.providers.plugins import is_disposable
 
 _MAX_LISTED = 8
 _FORBIDDEN = 403

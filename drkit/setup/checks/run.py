@@ -13,6 +13,8 @@ from typing import Self
 
 from pydantic import computed_field
 
+from drkit.backup.recovery_key.check import check_recovery
+from drkit.backup.recovery_key.key import read_record
 from drkit.cluster import host_keys
 from drkit.common import process
 from drkit.common.check_runner import UNTRUSTED_HOST_KEY, CheckRunner, CheckSpec, RunningCheck, passed, skipped, warning
@@ -21,8 +23,6 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.progress import make_reporter
 from drkit.common.values import Value
 from drkit.config.model import Config
-from drkit.recovery.check import check_recovery
-from drkit.recovery.key import read_record
 from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
 from drkit.setup.checks import hetzner, service, vaults

@@ -11,6 +11,9 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from drkit.availability.drill.faults import revert_timer
+from drkit.availability.drill.faults.revert_watchdog import watchdog_obstacle
+from drkit.availability.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.cluster.health_urls import check_health_url
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
@@ -20,13 +23,10 @@ from drkit.common.findings import Finding
 from drkit.config.health_section import HealthUrl
 from drkit.config.model import Config
 from drkit.config.sections import LOCAL_WATCHDOG
-from drkit.drill.faults import revert_timer
-from drkit.drill.faults.revert_watchdog import watchdog_obstacle
-from drkit.drill.scenario_files import find_scenarios, load_scenarios
-from drkit.providers.hetzner.project import cloud_endpoint
-from drkit.providers.plugins import is_disposable
 from drkit.service.monitor import prometheus
 from drkit.setup.discover import probe_url
+from drkit.target.providers.hetzner.project import cloud_endpoint
+from drkit.target.providers.plugins import is_disposable
 
 _HEALTH_HINT = "check the application, or correct the URL under health in drkit.yaml"
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from tempfile import TemporaryDirectory
 
-from drkit.borg_internals import guard
 from drkit.common import process
 from drkit.common.check_runner import CheckSpec, passed, skipped
 from drkit.common.errors import PreflightFailed, VaultUnreachable
@@ -16,6 +15,7 @@ from drkit.config.volume_section import volume_repositories_url
 from drkit.setup.vault_keys import vault_key_options
 from drkit.vault import borg_command
 from drkit.vault.borg import BORG
+from drkit.vault.borg_internals import guard
 from drkit.vault.connection_budget import ConnectionBudget
 from drkit.vault.ssh_commands import SSH_FAILED, run_remote
 

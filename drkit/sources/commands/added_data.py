@@ -13,14 +13,14 @@ from functools import partial
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import printable
 from drkit.common.values import Ref
-from drkit.interfaces.saved_state import SavedState
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import find_target_pod, source_config
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod, find_workloads
-from drkit.sources.objects.gate.keeper import is_server_held
+from drkit.sources.interfaces.saved_state import SavedState
 from drkit.steps.base import RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
+from drkit.target.gate.keeper import is_server_held
 from drkit.target.live_objects import LiveObjects
 
 

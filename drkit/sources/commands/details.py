@@ -6,7 +6,7 @@ from typing import Any
 
 from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
-from drkit.interfaces.source import Details
+from drkit.sources.interfaces.source import Details
 
 
 class CommandDetails(Details):

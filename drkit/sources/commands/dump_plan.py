@@ -13,12 +13,12 @@ from __future__ import annotations
 import logging
 
 from drkit.common.values import Ref
-from drkit.interfaces.restorer import Restorer
 from drkit.sources.commands.added_data import DeleteAddedData
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import LoadDump
 from drkit.sources.commands.password_steps import RestoreMongoUsers, SetImagePasswords
 from drkit.sources.commands.presets import Preset, find_preset
+from drkit.sources.interfaces.restorer import Restorer
 from drkit.sources.volumes.survivors import OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP

@@ -18,7 +18,6 @@ from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.command_section import CommandSourceConfig
-from drkit.interfaces.saved_state import SavedState
 from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
@@ -37,12 +36,13 @@ from drkit.sources.commands.workload_start import (
     name_loading_volume,
     require_own_storage,
 )
-from drkit.sources.objects.gate.keeper import is_server_held
+from drkit.sources.interfaces.saved_state import SavedState
 from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
 from drkit.steps.results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.gate.keeper import is_server_held
 from drkit.target.live_objects import LiveObjects
 from drkit.vault.points.archive_reader import stream_archive
 
@@ -147,8 +147,8 @@ class LoadDump(Step):
     def _has_unsaved_data(self, call: StepCall, pod: WorkloadPod, *, is_new: bool) -> bool:
         """Return whether the server has data to save first. Even a new server may have started on an old volume."""
         saved = call.context.shared(SavedState)
-        is_new_copy = (is_new or call.is_retry) and bool(call.context.request.namespaces)
-        if self.source in saved.entries or is_new_copy or not saved.is_required:
+        is_new_clone = (is_new or call.is_retry) and bool(call.context.request.namespaces)
+        if self.source in saved.entries or is_new_clone or not saved.is_required:
             return False
 
         # Only a preset can count the records.

@@ -10,10 +10,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
-from drkit.interfaces.browsable_source import BrowsableKind, ItemState
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import (
+from drkit.sources.commands.details import CommandDetails
+from drkit.sources.interfaces.browsable_source import BrowsableKind, ItemState
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_kind import (
     Counts,
     PointDifference,
     SourceKind,
@@ -21,12 +22,11 @@ from drkit.interfaces.source_kind import (
     diff_mappings,
     diff_value,
 )
-from drkit.sources.commands.details import CommandDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
-    from drkit.interfaces.restorer import Restorer
+    from drkit.sources.interfaces.restorer import Restorer
 
 
 class Commands(SourceKind[CommandDetails], BrowsableKind):

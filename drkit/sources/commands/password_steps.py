@@ -14,6 +14,7 @@ from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.cluster.kube.resources import SECRETS
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import printable
@@ -24,7 +25,6 @@ from drkit.sources.commands.dump_step import find_target_pod, source_config
 from drkit.sources.commands.mongodb_users import MongoUser, read_users
 from drkit.sources.commands.presets import Preset, find_preset
 from drkit.sources.commands.secret_variables import SecretKey, find_password_origins, password_variables, read_passwords
-from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore.refused_objects import attempted_changes
 from drkit.sources.objects.restore.secret_passwords import (
     PasswordStep,

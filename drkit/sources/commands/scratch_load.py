@@ -24,13 +24,13 @@ from drkit.common.sandbox import scratch_space
 from drkit.common.streams import PipeReader, TeeReader
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.common.waiting import poll
-from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import read_dump
 from drkit.sources.commands.output import public_command_output
 from drkit.sources.commands.presets import find_preset
 from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchPrograms, find_programs, program_directories
 from drkit.sources.commands.script_report import ScriptReport, compare_counts
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.vault.points.archive_reader import stream_archive
 
 _SOCKET = "s.sock"
@@ -238,7 +238,7 @@ class _ScratchLoad:
 
     def _wait(self, is_done: Callable[[], object]) -> None:
         """Wait, but give up before the disk is full: other programs need it too, and MySQL would wait for room."""
-        while not is_done():  # the verification's watchdog ends the programs if they hang
+        while not is_done():  # the verification's stall timer ends the programs if they hang
             scratch_space.require_room(self._root.parent)
             process.pause(0.05)
 

@@ -30,11 +30,11 @@ from drkit.common.sandbox import docker_client
 from drkit.common.sandbox.command import Sandbox, find_sandbox
 from drkit.common.sandbox.scratch_space import ROOM_HINT, can_enter
 from drkit.config.model import Config
-from drkit.downloads.catalog import server_download
-from drkit.downloads.consent import may_download, with_download_hint
-from drkit.downloads.store import downloaded_bin_dirs, ensure_download
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.presets import SERVERS
+from drkit.sources.downloads.catalog import server_download
+from drkit.sources.downloads.consent import may_download, with_download_hint
+from drkit.sources.downloads.store import downloaded_bin_dirs, ensure_download
 
 _log = logging.getLogger(__name__)
 

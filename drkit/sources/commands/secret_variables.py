@@ -8,15 +8,15 @@ from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.cluster.kube.resources import SECRETS
+from drkit.cluster.workloads.pod_specs import pod_spec
 from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.presets import find_preset
 from drkit.sources.commands.server_options import requirepass_variables
 from drkit.sources.commands.workload_pod import OtherPasswords, find_workloads
-from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore.running_cluster import find_final_differences
 from drkit.sources.objects.restore.secret_passwords import restored_secrets, secret_values
-from drkit.sources.objects.restore.workloads import pod_spec
 from drkit.steps.base import StepCall
 from drkit.target.admin_api import admin_api
 

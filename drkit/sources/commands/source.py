@@ -16,12 +16,12 @@ from drkit.common.findings import Finding
 from drkit.common.streams import FilteredStream
 from drkit.config.command_section import CommandSourceConfig
 from drkit.config.model import Config
-from drkit.interfaces.source import SourceStream
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
 from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS
 from drkit.sources.commands.scratch_programs import program_directories, require_programs
 from drkit.sources.commands.workload_pod import DumpSummary, find_workload_pod, services_of
+from drkit.sources.interfaces.source import SourceStream
 
 _log = logging.getLogger(__name__)
 

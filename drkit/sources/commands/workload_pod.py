@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess, get_if_exists, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.cluster.workloads.claims import pod_claims
 from drkit.common.errors import ConfigurationError, PodProgramFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.common.tar import TarInput
@@ -29,7 +30,6 @@ from drkit.sources.commands.output import public_command_output
 from drkit.sources.commands.presets import CUSTOM_COMMANDS, SERVERS, Preset, find_preset
 from drkit.sources.commands.script_report import ScriptReport
 from drkit.sources.commands.server_options import server_options
-from drkit.sources.volumes.claims import pod_claims
 
 _BLOCK = 256 * 1024
 _TRIAL_BYTES = 4 * 1024 * 1024

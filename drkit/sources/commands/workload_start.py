@@ -11,18 +11,18 @@ from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.cluster.workloads.cluster_pods import expected_pods
 from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.sources.commands.workload_pod import find_workloads, list_running_pods, workload_paths
-from drkit.sources.objects.gate.cluster_pods import expected_pods
-from drkit.sources.objects.gate.data_users import claims_of
-from drkit.sources.objects.gate.keeper import gatekeeper
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.volumes.steps import claim_path
 from drkit.steps.base import RestoreContext, RestorePlan, StepCall
 from drkit.steps.request import RestoreMode
 from drkit.target.admin_api import admin_api
+from drkit.target.gate.data_users import claims_of
+from drkit.target.gate.keeper import gatekeeper
 from drkit.target.live_objects import LiveObjects
 
 START_SECONDS = 600.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.interfaces.source import Details
+from drkit.sources.interfaces.source import Details
 
 
 class ImageDetails(Details):

@@ -9,14 +9,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings
 from drkit.sources.images.details import ImageDetails
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings
 from drkit.vault.points.descriptor import SourceEntry
 
 if TYPE_CHECKING:
-    from drkit.interfaces.restorer import Restorer
+    from drkit.sources.interfaces.restorer import Restorer
 
 
 class Images(SourceKind[ImageDetails]):

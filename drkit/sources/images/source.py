@@ -23,13 +23,13 @@ from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import SourceFailed
 from drkit.common.retries import RESTART_SECONDS, is_outage, retry, while_unreachable
+from drkit.common.stall_timer import StallTimer, WorkCanceled
 from drkit.common.streams import Write, background_stream
-from drkit.common.watchdog import Watchdog, WorkCanceled
 from drkit.config.image_section import ImagesConfig
-from drkit.interfaces.source import SourceStream
 from drkit.sources.images.containerd import DIGEST, ListedImage, NodeImages
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.oci_archive import ImageArchiveWriter
+from drkit.sources.interfaces.source import SourceStream
 
 _log = logging.getLogger(__name__)
 
@@ -146,16 +146,16 @@ class ImageSource:
         if any(is_saved_image(self.config, name) for name in uses):
             architectures = {node.name: node.architecture for node in NodeView.read_all(self.api)}
 
-        # The watchdog has no time limit. It only ends the programs on the nodes if the stream is canceled.
-        watchdog = Watchdog(float("inf"))
+        # The stall timer has no time limit. It only ends the programs on the nodes if the stream is canceled.
+        stall_timer = StallTimer(float("inf"))
 
         def collect(write: Write) -> dict[str, Any]:
             try:
-                return watchdog.run_here(_ImageCollector(self, uses, architectures, write).collect)
+                return stall_timer.run_here(_ImageCollector(self, uses, architectures, write).collect)
             except WorkCanceled as error:
                 raise SourceFailed("reading the images was canceled") from error
 
-        with background_stream(collect, watchdog.cancel) as stream:
+        with background_stream(collect, stall_timer.cancel) as stream:
             yield stream
 
 

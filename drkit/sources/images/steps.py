@@ -19,18 +19,15 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.common.text_format import join_truncated
-from drkit.interfaces.restorer import Restorer
 from drkit.sources.images.containerd import NodeImages
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.oci_archive import select_images
-from drkit.sources.k3s.restore.install_k3s import run_script
-from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
-from drkit.sources.k3s.restore.node_steps import LabelNodes
-from drkit.steps.base import Step, StepCall, StepCategory
+from drkit.sources.interfaces.restorer import Restorer
+from drkit.steps.base import Step, StepCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.target.admin_api import admin_api
 from drkit.target.cluster_nodes import connect_target_node
-from drkit.target.machines import TargetMachines, kubernetes_architecture
+from drkit.target.machines import TargetMachines
 from drkit.vault.points.archive_reader import open_checked
 
 _log = logging.getLogger(__name__)
@@ -41,13 +38,6 @@ _PARALLEL_NODES = 3
 """Each one reads from the vault, and a Storage Box allows about ten connections."""
 _MAX_LISTED = 5
 
-# Arguments: the final path, the path of the partial file, and the expected size in bytes.
-_STAGE_SCRIPT = """
-umask 077
-mkdir -p "${1%/*}" && cat >"$2" && [ "$(wc -c <"$2")" -eq "$3" ] && mv -f "$2" "$1" && exit
-rm -f "$2"
-exit 1
-"""
 _IMPORT_COMMAND = ("sh", "-c", "k3s ctr images import - >/dev/null")
 
 
@@ -66,16 +56,6 @@ class ImageRestorer(Restorer):
                 draft.add(RestorePhase.NODES, ImportImages())
 
 
-def plan_staged_images(draft: PlanDraft) -> None:
-    """Add the steps that give the saved images to the nodes of a rebuild, if the backup has any."""
-    if not any(ImageDetails.of(source).saved for source in draft.of_kind(IMAGES)):
-        return
-
-    _stage_before_pods(draft)
-    removed = draft.add(RestorePhase.NODES, RemoveStagedImages(), LabelNodes().id)
-    draft.add(RestorePhase.NODES, ImportImages(), removed)
-
-
 def _describe_needed_registries(details: ImageDetails) -> Iterable[str]:
     if details.not_saved:
         yield f"not saved, so their registry must be up: {join_truncated(sorted(details.not_saved), _MAX_LISTED)}"
@@ -85,54 +65,6 @@ def _describe_needed_registries(details: ImageDetails) -> Iterable[str]:
             f"pods with imagePullPolicy: Always ignore the saved {join_truncated(details.always_pulled, _MAX_LISTED)};"
             " if the registry is gone, they need IfNotPresent, and the restore prints the commands"
         )
-
-
-def _stage_before_pods(draft: PlanDraft) -> None:
-    """Insert ``StageImages`` after the nodes' files are written, and before the first step that starts pods."""
-    steps = draft.steps[RestorePhase.NODES]
-    stage = StageImages(needs=tuple(step.id for step in steps if isinstance(step, WriteNodeFiles)))
-
-    position = next(position for position, step in enumerate(steps) if step.starts_pods)
-    starting_step = steps[position]
-
-    steps[position] = starting_step.replace(needs=(*starting_step.needs, stage.id))
-    steps.insert(position, stage)
-
-
-class StageImages(Step):
-    """Puts the archive where k3s imports it, before k3s starts pods on any machine."""
-
-    action = "stage-images"
-    title = "copy the saved container images to every machine"
-
-    source: str = IMAGES
-
-    def run(self, call: StepCall) -> None:
-        machines = call.context.shared(TargetMachines)
-
-        def stage(name: str) -> None:
-            node = machines.node(name)
-            argv = ["sh", "-c", _STAGE_SCRIPT, "sh", *_staged_paths(call, name), str(call.source.size)]
-            architecture = kubernetes_architecture(run_script(node, "uname -m").strip())
-            _send(call, node, argv, architecture)
-
-        _on_each(stage, list(machines.planned))
-
-
-class RemoveStagedImages(Step):
-    """Removes the staged archive. The step names no ``source``, so that ``--give-up images`` does not skip it."""
-
-    action = "unstage-images"
-    title = "remove the file with the container images from every machine"
-    category = StepCategory.CLUSTER
-
-    def run(self, call: StepCall) -> None:
-        machines = call.context.shared(TargetMachines)
-
-        def remove(name: str) -> None:
-            run_script(machines.node(name), 'rm -f -- "$@"', *_staged_paths(call, name))
-
-        _on_each(remove, list(machines.planned))
 
 
 class ImportImages(Step):
@@ -154,7 +86,7 @@ class ImportImages(Step):
 
         # A restore into a running cluster sets up no machines, and imports on all of its nodes.
         node_names = machines.node_names().values() or architectures.keys()
-        _on_each(import_on, list(node_names))
+        on_each_node(import_on, list(node_names))
 
         target_architectures = set(architectures.values())
         unusable = [image for image, saved_for in saved.items() if target_architectures.isdisjoint(saved_for)]
@@ -173,23 +105,17 @@ def _import_missing(call: StepCall, node_name: str, architecture: str, expected:
             _log.info("importing no images on %s: it has all %d", node_name, len(expected))
             return
 
-        _send(call, node, _IMPORT_COMMAND, architecture, without=present)
+        send_images(call, node, _IMPORT_COMMAND, architecture, without=present)
 
         missing = sorted(expected - NodeImages(node).images.keys())
         if missing:
             raise RestoreFailed(f"{node_name} did not import {join_truncated(missing, _MAX_LISTED)}")
 
 
-def _staged_paths(call: StepCall, machine: str) -> tuple[str, str]:
-    """Return the paths of the complete and the partial file.
-
-    The partial file is outside ``images/``, because k3s also imports a file that appears there while it runs.
-    """
-    directory = call.context.shared(NodeSetups).for_node(machine).settings.data_directory
-    return f"{directory}/agent/images/drkit-restore.tar", f"{directory}/agent/images.drkit"
-
-
-def _send(call: StepCall, node: Node, argv: Sequence[str], architecture: str, without: Collection[str] = ()) -> None:
+def send_images(
+    call: StepCall, node: Node, argv: Sequence[str], architecture: str, without: Collection[str] = ()
+) -> None:
+    """Pipe the saved images of one architecture, except those in ``without``, into a program on a node."""
     with (
         call.context.reporter.task(f"sending the images to {node.name}"),
         open_checked(call.vault, call.source) as reader,
@@ -197,6 +123,7 @@ def _send(call: StepCall, node: Node, argv: Sequence[str], architecture: str, wi
         node.pipe(argv, select_images(reader, architecture, without=without), size=call.source.size)
 
 
-def _on_each(work: Callable[[str], None], names: Sequence[str]) -> None:
+def on_each_node(work: Callable[[str], None], names: Sequence[str]) -> None:
+    """Do the work for each of the nodes, a few at a time."""
     with process.thread_pool(_PARALLEL_NODES, "images") as pool:
         list(pool.map(work, names))

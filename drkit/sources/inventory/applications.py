@@ -8,19 +8,19 @@ from contextlib import suppress
 
 from drkit.cluster.kube import fields
 from drkit.cluster.sql.connection import Dsn
+from drkit.cluster.workloads.cluster_pods import without_kind
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
-from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport
+from drkit.sources.interfaces.source_discovery import DiscoveryCall, InventoryReport
 from drkit.sources.inventory.exceptions import BACKUP_ANNOTATION
 from drkit.sources.inventory.external_data import PodSettings, find_external_data
 from drkit.sources.inventory.run import Inventory, current_inventory
 from drkit.sources.inventory.used_databases import find_used_databases
-from drkit.sources.objects.gate.cluster_pods import without_kind
 from drkit.sources.postgres.dsn_databases import read_dsn, remote_hosts
-from drkit.sources.volumes.claims import find_released_volumes
-from drkit.traffic.routes import hosts_by_namespace, read_routes
+from drkit.sources.volumes.uncovered import find_released_volumes
+from drkit.target.traffic.routes import hosts_by_namespace, read_routes
 from drkit.vault.points.applications import Application, DataItem, Protection, UsedDatabase
 from drkit.vault.points.descriptor import UncoveredVolume
 

@@ -22,6 +22,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.postgres import CLUSTER_LABEL
+from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, without_kind
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import shorten
@@ -41,7 +42,6 @@ from drkit.sources.inventory.server_processes import (
 from drkit.sources.inventory.storage import ClusterStorage, Mount
 from drkit.sources.inventory.time_limit import run_with_time_limit
 from drkit.sources.inventory.volumes import FoundVolume
-from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, without_kind
 from drkit.vault.points.applications import DataItem, Protection
 
 _log = logging.getLogger(__name__)

@@ -11,6 +11,7 @@ from enum import StrEnum
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.workloads.pod_specs import list_containers
 from drkit.common.errors import SourceFailed
 from drkit.config.command_section import CommandSourceConfig
 from drkit.config.model import Config
@@ -19,7 +20,6 @@ from drkit.sources.commands.presets import PRESETS
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod
 from drkit.sources.inventory.record import DatabaseServer
 from drkit.sources.inventory.server_processes import POSTGRES, Container
-from drkit.sources.objects.restore.workloads import list_containers
 from drkit.sources.postgres.client.pod_login import OnlyStandby, find_primaries
 from drkit.sources.postgres.pod_databases import probe_server
 

@@ -16,11 +16,11 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.views.data import ConfigMapView, SecretView
 from drkit.cluster.views.network import ServiceView
+from drkit.cluster.workloads.cluster_pods import ClusterPods
+from drkit.cluster.workloads.pod_specs import list_containers
 from drkit.common.text_format import printable, shorten
 from drkit.common.values import Ref
 from drkit.sources.inventory.storage import ClusterStorage
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
-from drkit.sources.objects.restore.workloads import list_containers
 from drkit.vault.points.applications import DataItem, Protection
 
 _MAX_NAME_LENGTH = 256

@@ -19,12 +19,12 @@ from urllib.parse import quote
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, HostDirectory, affinity_hostnames
+from drkit.cluster.workloads.cluster_pods import is_expected
+from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.values import Ref
 from drkit.sources.inventory.ask_nodes import ask_nodes
 from drkit.sources.inventory.storage import ClusterStorage, Mount
-from drkit.sources.objects.gate.cluster_pods import is_expected
-from drkit.sources.objects.restore.workloads import controller_identity
-from drkit.sources.volumes.claims import HOST_PATH_PREFIX, HostDirectory, affinity_hostnames
 
 # From the Filesystem Hierarchy Standard 3.0, and the directories of Kubernetes, k3s and CNI.
 # A directory above one of these belongs to the system too, such as / or /var/lib. One beside them does not.

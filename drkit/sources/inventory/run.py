@@ -15,12 +15,13 @@ from dataclasses import dataclass
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_if_served
 from drkit.cluster.views.postgres import PostgresView
+from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, belongs_to
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
 from drkit.config.model import Config
 from drkit.config.sections import CnpgDatabase, PodDatabase
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory.database_servers import FoundServer, find_database_servers
 from drkit.sources.inventory.dumps import command_entries, postgres_entries
 from drkit.sources.inventory.exceptions import SKIP, mode_of
@@ -28,7 +29,6 @@ from drkit.sources.inventory.host_paths import find_host_data
 from drkit.sources.inventory.record import InventoryRecord, last_inventory
 from drkit.sources.inventory.storage import ClusterStorage, annotations_of, read_storage
 from drkit.sources.inventory.volumes import FoundVolume, find_volumes
-from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, belongs_to
 from drkit.vault.points.applications import Protection
 
 _log = logging.getLogger(__name__)

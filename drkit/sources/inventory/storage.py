@@ -15,8 +15,8 @@ from pathlib import PurePosixPath
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_if_served
-from drkit.common.values import Ref
-from drkit.sources.objects.gate.cluster_pods import (
+from drkit.cluster.workloads.claims import CLAIMS, VOLUMES, claim_key, mounted_host_path, pod_claims
+from drkit.cluster.workloads.cluster_pods import (
     PODS,
     WORKLOAD_KINDS,
     ClusterPods,
@@ -24,8 +24,8 @@ from drkit.sources.objects.gate.cluster_pods import (
     split_workload,
     workload_of,
 )
-from drkit.sources.objects.restore.workloads import controller_identity, list_containers, pod_template
-from drkit.sources.volumes.claims import CLAIMS, VOLUMES, claim_key, mounted_host_path, pod_claims
+from drkit.cluster.workloads.pod_specs import controller_identity, list_containers, pod_template
+from drkit.common.values import Ref
 
 _WORKLOAD_KINDS = ("Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job")
 _OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from drkit.common.errors import SourceFailed, Stalled
 from drkit.common.isolated_work import run_isolated
-from drkit.common.watchdog import Watchdog
+from drkit.common.stall_timer import StallTimer
 
 T = TypeVar("T")
 
@@ -23,8 +23,8 @@ def run_with_time_limit(seconds: float, work: Callable[[], T]) -> T:
         raise SourceFailed(f"no answer within {seconds:.0f} s") from error
 
 
-class _Deadline(Watchdog):
-    """A watchdog whose time is not extended by progress."""
+class _Deadline(StallTimer):
+    """A stall timer whose time is not extended by progress."""
 
     def note_progress(self, size: int = 0) -> None:
         """Ignore the progress."""

@@ -16,15 +16,15 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.sql.connection import Dsn
 from drkit.cluster.views.data import ConfigMapView, SecretView
 from drkit.cluster.views.network import ServiceView
+from drkit.cluster.workloads.cluster_pods import ClusterPods, belongs_to, expected_pods, workload_of
+from drkit.cluster.workloads.database_clients import find_named_databases, read_settings
+from drkit.cluster.workloads.pod_specs import list_containers, object_identity, selects
 from drkit.common.values import Ref
 from drkit.sources.inventory.external_data import PodSettings
 from drkit.sources.inventory.run import Inventory
-from drkit.sources.objects.gate.cluster_pods import ClusterPods, belongs_to, expected_pods, workload_of
-from drkit.sources.objects.gate.data_users import find_clients
-from drkit.sources.objects.gate.database_clients import find_named_databases, read_settings
-from drkit.sources.objects.restore.workloads import list_containers, object_identity, selects
 from drkit.sources.postgres.dsn_databases import remote_hosts
 from drkit.steps.plan_contents import DataLocation
+from drkit.target.gate.data_users import find_clients
 from drkit.vault.points.applications import DataItem, Protection, UsedDatabase
 
 _DATABASE_VARIABLE = re.compile(r"PGDATABASE|.*(?:POSTGRES(?:QL)?_*(?:DB|DATABASE)|(?:DB|DATABASE)_*(?:NAME|DATABASE))")

@@ -10,12 +10,12 @@ from pathlib import PurePosixPath
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.postgres import CLUSTER_LABEL
+from drkit.cluster.workloads.claims import HostDirectory, affinity_hostnames, is_bound, local_path
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.sources.inventory.exceptions import VolumeOptions, VolumeOwners, find_options
 from drkit.sources.inventory.host_paths import HostData
 from drkit.sources.inventory.storage import ClusterStorage, Mount
-from drkit.sources.volumes.claims import HostDirectory, affinity_hostnames, is_bound, local_path
 from drkit.vault.points.applications import DataItem, Protection
 
 

@@ -18,6 +18,7 @@ from drkit.cluster import node_pools
 from drkit.cluster.cnpg import barman_archive
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, list_if_served, list_items
+from drkit.cluster.kube.resources import STORAGE_CLASSES
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import (
@@ -32,6 +33,8 @@ from drkit.cluster.topology import (
 )
 from drkit.cluster.views.network import ServiceView
 from drkit.cluster.views.postgres import PostgresView
+from drkit.cluster.workloads.claims import CLAIMS, VOLUMES, affinity_hostnames, find_network_volumes, node_names
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common import formats
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
@@ -39,19 +42,17 @@ from drkit.common.values import to_document
 from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig, SshConfig
-from drkit.interfaces.source import SourceStream
-from drkit.providers.hetzner import project
+from drkit.sources.interfaces.source import SourceStream
 from drkit.sources.k3s.details import TopologyDetails
 from drkit.sources.k3s.host.record import inspect_host
 from drkit.sources.k3s.pinned_workloads import find_pinned_workloads
 from drkit.sources.k3s.sealed_stores import find_sealed_stores
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
-from drkit.sources.objects.gate.tunnel_connectors import find_tunnel_connectors
-from drkit.sources.volumes.claims import CLAIMS, VOLUMES, affinity_hostnames, find_network_volumes, node_names
-from drkit.sources.volumes.storage_classes import STORAGE_CLASSES, definition_of
-from drkit.traffic.model import recorded_traffic
-from drkit.traffic.routes import read_routes
-from drkit.traffic.survey import TrafficObjects, survey_traffic
+from drkit.sources.volumes.storage_classes import definition_of
+from drkit.target.providers.hetzner import project
+from drkit.target.traffic.model import recorded_traffic
+from drkit.target.traffic.routes import read_routes
+from drkit.target.traffic.survey import TrafficObjects, survey_traffic
+from drkit.target.traffic.tunnel_connectors import find_tunnel_connectors
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry

@@ -10,7 +10,7 @@ from typing import ClassVar
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.common.values import Timestamp
-from drkit.interfaces.source import Details
+from drkit.sources.interfaces.source import Details
 from drkit.sources.postgres.details import DumpDetails
 
 ETCD_HOST = "etcd-host"
@@ -81,3 +81,9 @@ class TopologyDetails(Details):
 
     counts: dict[str, int] = {}
     """The number of resources by type, such as ``{"nodes": 3, "hosts": 3, "hetzner servers": 3}``."""
+
+
+def source_node(source: str) -> str:
+    """Return the node whose files a source has: ``k3s-1`` for ``server-files/k3s-1``."""
+    _, _, node = source.partition("/")
+    return node

@@ -13,9 +13,9 @@ from drkit.cluster.k3s import DatastoreType
 from drkit.common.clock import SystemClock
 from drkit.common.findings import Finding
 from drkit.config.model import Config
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
 from drkit.sources.k3s.details import (
     ETCD_HOST,
     DatastoreDetails,
@@ -29,7 +29,7 @@ from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
-    from drkit.interfaces.restorer import Restorer
+    from drkit.sources.interfaces.restorer import Restorer
 
 
 class Datastore(SourceKind[DatastoreDetails]):
@@ -100,7 +100,7 @@ class _MachineFiles(SourceKind[ServerFilesDetails]):
     details = ServerFilesDetails
 
     def original_name(self, source: str) -> str:
-        from drkit.providers.naming import original_name
+        from drkit.target.providers.naming import original_name
 
         return original_name(source)
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, is_drkit_object
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.workloads.claims import affinity_hostnames
+from drkit.cluster.workloads.cluster_pods import ClusterPods, split_workload, workload_of
 from drkit.common.text_format import join_truncated
-from drkit.sources.objects.gate.cluster_pods import ClusterPods, split_workload, workload_of
-from drkit.sources.volumes.claims import affinity_hostnames
 from drkit.steps.plan_draft import PlanDraft
 
 _LASTING_KINDS = frozenset({"Deployment", "StatefulSet", "DaemonSet", "CronJob"})

@@ -7,11 +7,10 @@ from typing import cast
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.topology import ClusterTopology
-from drkit.interfaces.extraction import ExtractCall
-from drkit.interfaces.restorer import Restorer
-from drkit.sources.k3s.details import DatastoreDetails
-from drkit.sources.k3s.restore.node_setups import source_node
-from drkit.sources.k3s.restore.unpack_files import unpack_node_files
+from drkit.sources.interfaces.extraction import ExtractCall
+from drkit.sources.interfaces.restorer import Restorer
+from drkit.sources.k3s.details import DatastoreDetails, source_node
+from drkit.sources.k3s.unpack_files import unpack_node_files
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode
 from drkit.vault.base import Vault

@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 
 from drkit.cluster.views.data import ConfigMapView, SecretView
-from drkit.sources.objects.gate.cluster_pods import ClusterPods, workload_of
-from drkit.sources.objects.gate.database_clients import read_settings
+from drkit.cluster.workloads.cluster_pods import ClusterPods, workload_of
+from drkit.cluster.workloads.database_clients import read_settings
 from drkit.steps.plan_draft import PlanDraft
 
 _HCL_BLOCK = re.compile(r'^[ \t]*(storage|listener|seal)[ \t]+"(?!shamir)\w+"', re.MULTILINE)

@@ -24,7 +24,7 @@ from drkit.common.errors import DrkitError, NodeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import PipeReader, Write, filter_output
 from drkit.common.tar import TarEntry
-from drkit.interfaces.source import SourceStream
+from drkit.sources.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive, referenced_files
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.host import files as host_files

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from drkit.common.disclosure.hidden_values import HIDDEN
-from drkit.interfaces.source_kind import PointDifference, diff_mappings
+from drkit.sources.interfaces.source_kind import PointDifference, diff_mappings
 from drkit.vault.base import Vault
 from drkit.vault.points import archive_reader
 from drkit.vault.points.descriptor import SourceEntry

@@ -14,9 +14,8 @@ from typing import Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Resource
-from drkit.common.values import Ref
-
-TypedObject = tuple[Resource, Object]
+from drkit.cluster.kube.resources import TypedObject
+from drkit.cluster.workloads.cluster_pods import backend_services
 
 
 class ApplyPhase(IntEnum):
@@ -102,12 +101,6 @@ _PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
 
 _DAEMON_SETS: Final = ("apps", "daemonsets")
 _WORKLOADS: Final = frozenset({("apps", "deployments"), ("apps", "statefulsets"), _DAEMON_SETS})
-_WEBHOOKS: Final = frozenset(
-    {
-        ("admissionregistration.k8s.io", "mutatingwebhookconfigurations"),
-        ("admissionregistration.k8s.io", "validatingwebhookconfigurations"),
-    }
-)
 
 
 @dataclass(frozen=True)
@@ -170,22 +163,6 @@ def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
             operator_accounts.update(accounts_by_role.get(role, ()))
 
     return OperatorMatcher(service_namespaces=frozenset(service_namespaces), accounts=frozenset(operator_accounts))
-
-
-def backend_services(kind: Resource, obj: Object) -> Iterator[Ref]:
-    """Yield the Services behind a webhook, a conversion or an aggregated API."""
-    services: list[Any] = []
-    if (kind.group, kind.plural) in _WEBHOOKS:
-        services = [fields.at(webhook, "clientConfig", "service") for webhook in fields.items(obj, "webhooks")]
-    elif kind.plural == "customresourcedefinitions":
-        services = [fields.at(obj, "spec", "conversion", "webhook", "clientConfig", "service")]
-    elif kind.plural == "apiservices":
-        services = [fields.at(obj, "spec", "service")]
-
-    for service in services:
-        namespace = fields.at(service, "namespace")
-        if isinstance(namespace, str):
-            yield Ref(namespace, fields.text(service, "name"))
 
 
 def _service_accounts(binding: Object) -> Iterator[tuple[str, str]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from drkit.cluster.kube.api import Resource
 from drkit.common.values import Value
-from drkit.interfaces.source import Details
+from drkit.sources.interfaces.source import Details
 from drkit.vault.points.descriptor import SourceEntry
 
 

@@ -29,6 +29,8 @@ from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
+from drkit.cluster.gitops.pauses import read_pause, without_pause
+from drkit.cluster.gitops.reconcilers import find_reconcilers
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
 from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
@@ -40,8 +42,6 @@ from drkit.common.tar import TarEntry, TarWriter
 from drkit.common.waiting import poll
 from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.objects.details import AppliedRevision, ExportDetails, ExportedKind
-from drkit.sources.objects.gitops.pauses import read_pause, without_pause
-from drkit.sources.objects.gitops.reconcilers import find_reconcilers
 from drkit.sources.objects.spool import Spool, SpooledItem
 
 OBJECTS_DIRECTORY: Final = "objects"

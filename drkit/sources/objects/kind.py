@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
 from drkit.config.model import Config
-from drkit.interfaces.browsable_source import BrowsableKind, ItemState
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.sources.interfaces.browsable_source import BrowsableKind, ItemState
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.sources.objects.details import ExportDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
-    from drkit.interfaces.restorer import Restorer
+    from drkit.sources.interfaces.restorer import Restorer
 
 _TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
 """These come and go all the time, so having fewer of them is no sign of a loss."""

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, is_drkit_object
+from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, split_workload, workload_of
 from drkit.common.values import Ref
-from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, split_workload, workload_of
-from drkit.sources.objects.gate.data_users import is_part_of_database
+from drkit.target.gate.data_users import is_part_of_database
 
 _SERVICE_LB_LABEL = "svccontroller.k3s.cattle.io/svcname"
 """k3s names the DaemonSet of such a pod after the UID of its Service (pkg/cloudprovider/servicelb.go)."""

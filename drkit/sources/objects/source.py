@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
 from drkit.cluster.kube.api import KubeApi
-from drkit.interfaces.source import SourceStream
+from drkit.sources.interfaces.source import SourceStream
 from drkit.sources.objects.export import ManifestExport
 
 

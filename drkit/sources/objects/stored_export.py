@@ -19,8 +19,8 @@ from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
 from drkit.common.yaml_writer import dump_yaml
-from drkit.interfaces.browsable_source import ItemState
-from drkit.interfaces.source_kind import PointDifference, VerifyCall
+from drkit.sources.interfaces.browsable_source import ItemState
+from drkit.sources.interfaces.source_kind import PointDifference, VerifyCall
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.read_export import read_raw_objects, restorable_objects
 from drkit.sources.objects.restore.apply_object import object_digest

@@ -24,8 +24,8 @@ from drkit.common.sandbox import command, docker_client
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
-from drkit.downloads.catalog import postgresql_download
-from drkit.downloads.consent import known_answer, may_download, with_download_hint
+from drkit.sources.downloads.catalog import postgresql_download
+from drkit.sources.downloads.consent import known_answer, may_download, with_download_hint
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.dsn_databases import read_dsn

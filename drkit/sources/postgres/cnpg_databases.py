@@ -27,12 +27,12 @@ from drkit.common import process
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.isolated_work import run_isolated
 from drkit.common.retries import INTERRUPTION, retry
+from drkit.common.stall_timer import StallTimer
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Ref
-from drkit.common.watchdog import Watchdog
 from drkit.config.model import Config
 from drkit.config.sections import DATABASES, CnpgDatabase
-from drkit.interfaces.source import Source, SourceStream
+from drkit.sources.interfaces.source import Source, SourceStream
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.details import DumpDetails, DumpedInstance, GlobalsDetails
@@ -77,7 +77,7 @@ def cnpg_sources(config: Config, kube: KubeClient, skipped: Collection[Ref] = ()
     def discover(cluster: Ref) -> list[Source]:
         entry = entries.get(cluster)
         try:
-            connectable = run_isolated(Watchdog(config.stall_timeout), partial(list_databases, kube, cluster))
+            connectable = run_isolated(StallTimer(config.stall_timeout), partial(list_databases, kube, cluster))
         except SourceFailed as error:
             return [FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))]
 

@@ -11,8 +11,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from drkit.common.values import Ref, Value, to_document
 from drkit.config.sections import DATABASES, PodDatabase
-from drkit.interfaces.source import Details
 from drkit.sources.dump_parts import ContinuousDetails
+from drkit.sources.interfaces.source import Details
 from drkit.vault.points.descriptor import SourceTraits
 
 # A database that a recovery point does not have counts as dropped (``removable``), unless a kind in ``listed_through``

@@ -24,7 +24,7 @@ from drkit.common.streams import MemoryStream
 from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
-from drkit.interfaces.source import Source, SourceStream, UnavailableSource
+from drkit.sources.interfaces.source import Source, SourceStream, UnavailableSource
 from drkit.sources.postgres import dump, roles
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails

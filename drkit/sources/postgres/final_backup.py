@@ -26,7 +26,7 @@ from drkit.cluster.sql.session import SqlSession, StatementFailed, quote_identif
 from drkit.common import process, shutdown
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.common.waiting import poll
-from drkit.interfaces.source import Source, UnavailableSource
+from drkit.sources.interfaces.source import Source, UnavailableSource
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource

@@ -19,18 +19,25 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import CnpgDatabase, DsnDatabase, PodDatabase, may_be_deleted, source_prefix
-from drkit.interfaces.browsable_source import BrowsableKind, ItemState
-from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousKind
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
+from drkit.sources.interfaces.browsable_source import BrowsableKind, ItemState
+from drkit.sources.interfaces.continuous_archive import ContinuousArchive, ContinuousKind
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_kind import (
+    Counts,
+    PointDifference,
+    SourceKind,
+    VerifyCall,
+    diff_mappings,
+    diff_value,
+)
 from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
 
 if TYPE_CHECKING:
-    from drkit.interfaces.restorer import Restorer
+    from drkit.sources.interfaces.restorer import Restorer
     from drkit.steps.base import RecoveryStep
     from drkit.steps.request import RestoreRequest
 

@@ -15,7 +15,7 @@ from drkit.cluster.sql.redaction import public_reason
 from drkit.cluster.sql.session import quote_literal, try_statement
 from drkit.common.errors import PreflightFailed, VerificationFailed
 from drkit.common.findings import Finding
-from drkit.interfaces.source_kind import VerifyCall
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails

@@ -22,12 +22,12 @@ from drkit.common import process
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.isolated_work import run_isolated
 from drkit.common.retries import RESTART_SECONDS, if_transient, outage, retry
+from drkit.common.stall_timer import StallTimer
 from drkit.common.streams import MemoryStream
-from drkit.common.watchdog import Watchdog
 from drkit.config.model import Config
 from drkit.config.sections import PodDatabase
-from drkit.interfaces.source import Source, SourceStream, UnavailableSource
 from drkit.sources.commands.workload_pod import find_workloads, list_running_pods, services_of
+from drkit.sources.interfaces.source import Source, SourceStream, UnavailableSource
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.client.pod_login import OnlyStandby, RunningServer, find_primaries, prefer_claims
@@ -55,7 +55,7 @@ def pod_sources(config: Config, api: KubeClient, entries: Sequence[PodDatabase])
 
     def discover(entry: PodDatabase) -> list[Source]:
         try:
-            return run_isolated(Watchdog(config.stall_timeout), partial(_server_sources, config, api, entry))
+            return run_isolated(StallTimer(config.stall_timeout), partial(_server_sources, config, api, entry))
         except SourceFailed as error:
             return [UnavailableSource(f"database/{entry.workload}", error, tuple(entry.vaults))]
 

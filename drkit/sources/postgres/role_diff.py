@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from drkit.interfaces.source_kind import PointDifference, diff_mappings
+from drkit.sources.interfaces.source_kind import PointDifference, diff_mappings
 from drkit.sources.postgres.roles import list_properties
 
 

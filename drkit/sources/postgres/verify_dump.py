@@ -28,9 +28,9 @@ from drkit.common.process import PipedProcess
 from drkit.common.sandbox import docker_client
 from drkit.common.sandbox.scratch_space import require_room
 from drkit.common.text_format import first_lines
-from drkit.downloads.catalog import POSTGRESQL_EXTENSIONS, postgresql_download
-from drkit.downloads.consent import with_download_hint
-from drkit.interfaces.source_kind import VerifyCall
+from drkit.sources.downloads.catalog import POSTGRESQL_EXTENSIONS, postgresql_download
+from drkit.sources.downloads.consent import with_download_hint
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession

@@ -20,17 +20,17 @@ from typing import Any, Protocol, TypeVar
 
 from pydantic import TypeAdapter
 
-from drkit import borg_internals
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common import errors, process, watchdog
+from drkit.common import errors, process, stall_timer
 from drkit.common.progress import Task
+from drkit.common.stall_timer import StallTimer
 from drkit.common.text_format import printable_name, shorten
 from drkit.common.values import Value
-from drkit.common.watchdog import Watchdog
 from drkit.sources.volumes import agent
 from drkit.sources.volumes.agent import protocol
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Fields, Frame, encode_frame, read_frames
 from drkit.sources.volumes.repository_routes import LocalRoute, Route
+from drkit.vault import borg_internals
 from drkit.vault.base import STALL_SECONDS
 from drkit.vault.borg import BorgVault
 
@@ -144,7 +144,7 @@ def run_agent(location: AgentLocation, route: Route, task: AgentTask, result: ty
                 finally:
                     route.disconnect()
 
-    return Watchdog(task.stall_seconds).run(run)
+    return StallTimer(task.stall_seconds).run(run)
 
 
 @cache
@@ -215,7 +215,7 @@ class _Session:
             case protocol.Total(total_bytes):
                 self._total_bytes = total_bytes
             case protocol.Progress(done_bytes):
-                watchdog.note_progress()
+                stall_timer.note_progress()
                 if self._task.progress:
                     self._task.progress.update(done_bytes, self._total_bytes)
 

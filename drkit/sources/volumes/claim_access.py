@@ -22,11 +22,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, list_if_served, rbac_hint
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
-from drkit.common import process
-from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
-from drkit.common.values import Ref
-from drkit.common.waiting import poll
-from drkit.sources.volumes.claims import (
+from drkit.cluster.workloads.claims import (
     VOLUMES,
     HostDirectory,
     VolumePath,
@@ -36,6 +32,10 @@ from drkit.sources.volumes.claims import (
     node_names,
     pod_claims,
 )
+from drkit.common import process
+from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
+from drkit.common.values import Ref
+from drkit.common.waiting import poll
 
 _log = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.interfaces.source import Details
+from drkit.sources.interfaces.source import Details
 from drkit.sources.volumes.agent.protocol import format_names
 
 COPIED_WHILE_RUNNING = "copied while running"

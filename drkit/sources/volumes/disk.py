@@ -11,7 +11,7 @@ from datetime import datetime
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.errors import SourceFailed
 from drkit.sources.volumes.agent.protocol import STAGING
 from drkit.sources.volumes.claim_access import VolumeDirectory, parse_mount_table
@@ -83,7 +83,7 @@ def count_files(directory: VolumeDirectory) -> FileCount:
     failure = f"{node.name}: cannot count the files in {directory.path}"
 
     try:
-        with watchdog.own_deadline():
+        with stall_timer.own_deadline():
             result = node.run(["sh", "-c", _COUNT_SCRIPT, "sh", directory.path], deadline=_MEASURE_SECONDS)
     except process.DeadlineExceeded as error:
         raise SourceFailed(f"{failure} in time", "check the node's disk") from error
@@ -126,7 +126,7 @@ def _prints_anything(directory: VolumeDirectory, script: str, arguments: Sequenc
     failure = f"{node.name}: the files in {directory.path} cannot be listed"
 
     try:
-        with watchdog.own_deadline():
+        with stall_timer.own_deadline():
             result = node.run(["sh", "-c", script, "sh", directory.path, *arguments], deadline=_MEASURE_SECONDS)
     except process.DeadlineExceeded as error:
         raise SourceFailed(f"{failure} in time", "check the node's disk") from error
@@ -139,7 +139,7 @@ def _prints_anything(directory: VolumeDirectory, script: str, arguments: Sequenc
 def measure_bytes(directory: VolumeDirectory) -> int:
     """Return the space that a volume's files take on its disk, or 0 if the node cannot tell in time."""
     try:
-        with watchdog.own_deadline():
+        with stall_timer.own_deadline():
             result = directory.node.run(["du", "-skx", "--", directory.path], deadline=_MEASURE_SECONDS)
     except process.DeadlineExceeded:
         return 0

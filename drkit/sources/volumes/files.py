@@ -20,14 +20,14 @@ from itertools import islice, product
 from pathlib import Path
 from typing import NamedTuple, TypeVar, cast
 
-from drkit.common import watchdog
+from drkit.common import stall_timer
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SimilarNameExists, VerificationFailed
 from drkit.common.progress import Task
 from drkit.common.retries import RESTART_SECONDS, retry, while_unreachable
 from drkit.common.text_format import printable_name
 from drkit.common.values import Value
-from drkit.interfaces.linked_source import RepositoryShare, ShareResult
-from drkit.interfaces.source_kind import PointDifference
+from drkit.sources.interfaces.linked_source import RepositoryShare, ShareResult
+from drkit.sources.interfaces.source_kind import PointDifference
 from drkit.sources.volumes.agent_session import AgentTask, run_here
 from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault
@@ -264,7 +264,7 @@ class _ExportReceiver:
     def finish_file(self, rows: list[str]) -> None:
         path = rows[0]
         try:
-            with watchdog.own_deadline():
+            with stall_timer.own_deadline():
                 self._write(path, bytes(self._content))
         except DrkitError as error:
             self.write_errors.append(error)

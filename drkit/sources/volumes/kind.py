@@ -19,18 +19,18 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Task
 from drkit.common.text_format import format_size, join_truncated, printable_name
 from drkit.common.values import Timestamp, Value
-from drkit.interfaces.browsable_source import BrowsableKind, ItemState
-from drkit.interfaces.linked_source import LinkedKind, RepositoryShare, ShareResult
-from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.sources.interfaces.browsable_source import BrowsableKind, ItemState
+from drkit.sources.interfaces.linked_source import LinkedKind, RepositoryShare, ShareResult
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, QUIET_HINT, VolumeDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
-    from drkit.interfaces.restorer import Restorer
+    from drkit.sources.interfaces.restorer import Restorer
 
 _MAX_NAMED = 2
 _END_OF_YEAR_9999 = 253_402_300_799

@@ -6,31 +6,14 @@ blocked like any other workload. So its storage classes get the definition of lo
 
 from __future__ import annotations
 
-from drkit.cluster.kube.api import Object
-from drkit.cluster.kube.restorable import stores_on_nodes
 from drkit.cluster.topology import ClusterTopology, hetzner_resources, host_addresses
+from drkit.cluster.workloads.claims import NetworkVolume
 from drkit.common.values import Ref
-from drkit.providers.hetzner.project import assignee, resource_addresses
-from drkit.sources.volumes.claims import NetworkVolume
+from drkit.sources.objects.restore.replaced_classes import LOCAL_PATH, local_replacements
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.survivors import HETZNER_DRIVER, is_replaceable
+from drkit.sources.volumes.survivors import is_replaceable
 from drkit.steps.plan_draft import PlanDraft
-
-_LOCAL_PATH = "rancher.io/local-path"
-
-
-def local_replacements(topology: ClusterTopology) -> dict[str, Object]:
-    """Return the new definition of each storage class whose volumes are not known to be on the nodes."""
-    classes = topology.get("storage_classes", {})
-    names = {name for name, definition in classes.items() if definition["provisioner"] == HETZNER_DRIVER}
-
-    for volume in topology.get("volumes", ()):
-        is_on_nodes = volume.get("nfs_node") or stores_on_nodes(volume.get("driver", ""))
-        if volume.get("dynamic", True) and not is_on_nodes:
-            names.add(volume.get("storage_class", ""))
-
-    local = {"provisioner": _LOCAL_PATH, "volumeBindingMode": "WaitForFirstConsumer"}
-    return dict.fromkeys(sorted(names.intersection(classes)), local)
+from drkit.target.providers.hetzner.project import assignee, resource_addresses
 
 
 def withheld_claims(topology: ClusterTopology) -> set[Ref]:
@@ -42,7 +25,7 @@ def withheld_claims(topology: ClusterTopology) -> set[Ref]:
 def needs_packaged_provisioner(topology: ClusterTopology) -> bool:
     """Return whether a rehearsal needs the local-path of k3s, although the live cluster has none."""
     provisioners = {definition["provisioner"] for definition in topology.get("storage_classes", {}).values()}
-    return bool(local_replacements(topology)) and _LOCAL_PATH not in provisioners
+    return bool(local_replacements(topology)) and LOCAL_PATH not in provisioners
 
 
 def local_disk_bytes(draft: PlanDraft, old_node: str) -> int:

@@ -16,13 +16,12 @@ import shlex
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from drkit.cluster.workloads.claims import HETZNER_DRIVER, HOST_PATH_PREFIX
 from drkit.common.text_format import format_duration, printable_name
 from drkit.common.values import Ref
-from drkit.interfaces.extraction import ExtractCall
-from drkit.interfaces.restorer import Contents, Restorer
-from drkit.sources.objects.gate.rebuild_steps import plan_early_release
+from drkit.sources.interfaces.extraction import ExtractCall
+from drkit.sources.interfaces.restorer import Contents, Restorer
 from drkit.sources.objects.restore.steps import RestoreOwners
-from drkit.sources.volumes.claims import HOST_PATH_PREFIX
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.dumped_files import (
     is_all_left_to_dumps,
@@ -37,11 +36,12 @@ from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.storage_classes import check_storage
 from drkit.sources.volumes.survey import survey_volumes
 from drkit.sources.volumes.surviving_steps import CheckPodsHaveFiles, KeepData, ReuseVolume
-from drkit.sources.volumes.survivors import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
+from drkit.sources.volumes.survivors import USE_BACKUP_HINT, OldVolumes
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.refill import Refill
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
+from drkit.target.gate.rebuild_steps import plan_early_release
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.base import Vault
 from drkit.vault.points.applications import fallback_of

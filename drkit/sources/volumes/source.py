@@ -17,15 +17,15 @@ from pydantic import Field
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.workloads.claims import HostDirectory
 from drkit.common.errors import NoRepository, SourceFailed
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.config.volume_section import VolumeHooks
-from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall
+from drkit.sources.interfaces.linked_source import LinkedSource, Transfer, TransferCall
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, OpenedAccess, VolumeDirectory
-from drkit.sources.volumes.claims import HostDirectory
 from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
 from drkit.sources.volumes.disk import count_files, measure_bytes, require_disk
 from drkit.sources.volumes.hooks import quiet_moment

@@ -18,15 +18,15 @@ from typing import Any, TypeVar
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.nodes import inventory
+from drkit.cluster.workloads.claims import VOLUMES, claim_key
 from drkit.common.errors import PrerequisiteRefused, RestoreFailed, TargetNotEmpty
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
-from drkit.interfaces.saved_state import OpeningStep, SavedState
+from drkit.sources.interfaces.saved_state import OpeningStep, SavedState
 from drkit.sources.volumes.agent.protocol import as_pattern
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
-from drkit.sources.volumes.claims import VOLUMES, claim_key
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import has_entries, require_disk
 from drkit.sources.volumes.files import RestoredFiles, archive_arguments, open_repository, spellings

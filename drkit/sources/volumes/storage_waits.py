@@ -10,11 +10,11 @@ from contextlib import contextmanager
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, list_if_served
+from drkit.cluster.workloads.claims import pod_claims
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import printable_name, shorten
-from drkit.sources.volumes.claims import pod_claims
-from drkit.sources.volumes.storage_classes import offer_other_class
-from drkit.sources.volumes.storage_moves import replace_classes, storage_moves
+from drkit.sources.objects.restore.replaced_classes import offer_other_class
+from drkit.sources.objects.restore.storage_moves import replace_classes, storage_moves
 from drkit.steps.base import RestoreContext
 
 _log = logging.getLogger(__name__)

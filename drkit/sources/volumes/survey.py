@@ -11,19 +11,19 @@ from functools import cache, partial
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.resources import VOLUMES as PERSISTENT_VOLUMES
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, VOLUMES, host_path_volumes, local_path, node_names
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import format_size
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore import stale_objects
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
-from drkit.sources.volumes.claims import HOST_PATH_PREFIX, VOLUMES, host_path_volumes, local_path, node_names
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import has_file_before, measure_bytes
 from drkit.sources.volumes.steps import choose_node
@@ -124,7 +124,7 @@ class _NewStorage:
 
     def _describe_static_volume(self, claim: Ref, backup: VolumeDetails) -> str:
         """Judge the storage that an unbound claim gets again, if no provisioner had created it."""
-        for volume in self._backup.of_kinds(stale_objects.VOLUMES):
+        for volume in self._backup.of_kinds(PERSISTENT_VOLUMES):
             spec = fields.mapping(volume, "spec")
             bound_to = Ref(fields.text(spec, "claimRef", "namespace"), fields.text(spec, "claimRef", "name"))
             if bound_to != claim or restorable.provisioner(volume):

@@ -2,25 +2,38 @@
 
 from __future__ import annotations
 
+import json
+import shlex
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from drkit.cluster.kube import fields, restorable
-from drkit.cluster.kube.api import KubeApi, get_if_exists, patch_if_exists
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, patch_if_exists
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.workloads.claims import (
+    HOST_PATH_PREFIX,
+    VOLUMES,
+    host_path_volumes,
+)
+from drkit.cluster.workloads.cluster_pods import (
+    PODS,
+    ClusterPods,
+    describe_workload,
+    is_on_node,
+    workload_of,
+)
+from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
-from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods, describe_workload, is_on_node, workload_of
 from drkit.sources.objects.restore.apply_object import RESERVE_FOR_CLAIM
 from drkit.sources.objects.restore.selection import NO_NAMESPACE
-from drkit.sources.objects.restore.workloads import controller_identity
 from drkit.sources.volumes.claim_access import ClaimAccess
-from drkit.sources.volumes.claims import VOLUMES
-from drkit.sources.volumes.live_storage import mounts_volume, pin_command
 from drkit.sources.volumes.steps import claim_path
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.target.admin_api import admin_api
+from drkit.target.gate.data_users import claims_of
 from drkit.target.live_objects import LiveObjects, wait_for_deletions
 
 _RELEASE_SECONDS = 600.0
@@ -150,3 +163,16 @@ class CheckPodsHaveFiles(Step):
                     reason=f"they are on {self.node}, and its pod has started on {node}",
                     retry=pin_command(workload, self.node),
                 )
+
+
+def mounts_volume(pod: Object, volume: Ref, path: str) -> bool:
+    """Return whether a pod mounts a claim, or the ``hostPath`` at ``path`` that is named like one."""
+    if not volume.name.startswith(HOST_PATH_PREFIX):
+        return volume in claims_of(pod)
+    return fields.namespace(pod) == volume.namespace and bool(host_path_volumes(pod, path))
+
+
+def pin_command(workload: Ref, node: str) -> str:
+    """Return the command that moves the pods of a workload, given as its namespace and ``KIND/NAME``, to a node."""
+    patch = {"spec": {"template": {"spec": {"nodeSelector": {HOSTNAME_LABEL: node}}}}}
+    return shlex.join(["kubectl", "patch", "-n", workload.namespace, workload.name.lower(), "-p", json.dumps(patch)])

@@ -18,21 +18,20 @@ from functools import cached_property
 
 from drkit.cluster.kube.restorable import stores_on_nodes
 from drkit.cluster.topology import hetzner_resources
+from drkit.cluster.workloads.claims import HETZNER_DRIVER, NetworkVolume
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
-from drkit.providers import factory
-from drkit.providers.base import ProviderVolume
-from drkit.providers.plugins import is_disposable
 from drkit.sources.dump_parts import is_recovered_from_wal
-from drkit.sources.volumes.claims import NetworkVolume
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreMode, RestoreRequest
 from drkit.target.infrastructure import HETZNER
+from drkit.target.providers import factory
+from drkit.target.providers.base import ProviderVolume
+from drkit.target.providers.plugins import is_disposable
 from drkit.vault.points.descriptor import SourceEntry
 
 _log = logging.getLogger(__name__)
 
-HETZNER_DRIVER = "csi.hetzner.cloud"
 USE_BACKUP_HINT = "to fill new volumes from the backup instead, add --volumes backup"
 
 

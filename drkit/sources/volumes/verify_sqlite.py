@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from drkit.common import watchdog
+from drkit.common import stall_timer
 from drkit.common.errors import VerificationFailed
 from drkit.common.findings import Finding
 from drkit.common.sandbox.scratch_space import find_scratch_directory, require_room, scratch_workspace
 from drkit.common.sqlite_sandbox import check_sqlite
 from drkit.common.text_format import printable_name
-from drkit.interfaces.source_kind import VerifyCall
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.volumes.files import VolumeFile, list_volume_files, unpack_files
 
 _MAX_BATCH_BYTES = 256 * 1024**2
@@ -31,7 +31,7 @@ def verify_databases(call: VerifyCall, paths: Sequence[str]) -> Iterator[Finding
 
             for file in batch:
                 try:
-                    with watchdog.own_deadline():
+                    with stall_timer.own_deadline():
                         check_sqlite(directory / file.name)
                 except VerificationFailed as error:
                     message = printable_name(f"{file.name}: {error.message}")

@@ -21,7 +21,7 @@ from http import HTTPStatus
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.errors import (
     DrkitError,
@@ -185,7 +185,7 @@ class LockedBucket:
                     break
 
                 content += block
-                watchdog.note_progress(len(block))
+                stall_timer.note_progress(len(block))
                 process.pause(0)  # raises on a shutdown or a cancellation
 
     def versions(self, prefix: str) -> list[ObjectVersion]:

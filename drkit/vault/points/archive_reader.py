@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Any
 
-from drkit.common import watchdog
+from drkit.common import stall_timer
 from drkit.common.errors import NoSuchPoint, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
 from drkit.common.progress import Task
 from drkit.vault.base import Vault, VaultReader
@@ -57,8 +57,8 @@ def checked_blocks(vault: Vault, source: SourceEntry, task: Task | None) -> Gene
             digest.update(block)
             size += len(block)
 
-            watchdog.note_progress()
-            watchdog.raise_if_canceled()
+            stall_timer.note_progress()
+            stall_timer.raise_if_canceled()
             if task is not None:
                 task.update(size, source.file_size)
 
@@ -103,8 +103,8 @@ class ChecksumReader:
             VerificationFailed: the archive does not match its size or checksum.
         """
         block = self._reader.read(size)
-        watchdog.note_progress()
-        watchdog.raise_if_canceled()
+        stall_timer.note_progress()
+        stall_timer.raise_if_canceled()
 
         self._bytes_read += len(block)
         self._digest.update(block)

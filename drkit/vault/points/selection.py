@@ -49,7 +49,7 @@ class SelectedSource:
 
 
 @dataclass(frozen=True)
-class RecoverySet:
+class BackupSet:
     """The archive to restore for each source, and warnings about the selection."""
 
     chosen: tuple[SelectedSource, ...]
@@ -86,7 +86,7 @@ def select_newest(
     only: Sequence[str] = (),
     expected: ExpectedSources | None = None,
     taken: Sequence[SelectedSource] = (),
-) -> RecoverySet:
+) -> BackupSet:
     """Select the newest restorable archive of each source at or before ``at``, sorted by the source's name.
 
     Using an incomplete point always causes a warning. A removed source, such as a dropped database, is omitted unless
@@ -126,7 +126,7 @@ def select_newest(
         *_older_backup_warnings(automatic, eligible),
         *_removed_source_warnings(omitted),
     )
-    return RecoverySet(chosen, warnings, tuple(omitted))
+    return BackupSet(chosen, warnings, tuple(omitted))
 
 
 def _newest_of_each_source(points: Iterable[Point], at: datetime | None) -> dict[str, SelectedSource]:
@@ -149,7 +149,7 @@ def _captured_at(source: SourceEntry, point: Point) -> datetime:
 
 def select_point(
     point: Point, *, only: Sequence[str] = (), allow_data_loss: bool, applications: Sequence[Application] = ()
-) -> RecoverySet:
+) -> BackupSet:
     """Select sources from exactly one point, sorted by name.
 
     Args:
@@ -181,7 +181,7 @@ def select_point(
     chosen = _apply_selectors(available, only, _Scope.ONE_POINT)
     warnings += fallback_warnings(chosen)
 
-    return RecoverySet(chosen, tuple(warnings))
+    return BackupSet(chosen, tuple(warnings))
 
 
 def _incomplete_point_error(point: Point) -> PreflightFailed:
@@ -192,7 +192,7 @@ def _incomplete_point_error(point: Point) -> PreflightFailed:
     return PreflightFailed(_describe_incomplete(point), hint)
 
 
-def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
+def align_with_source(selected: BackupSet, anchor: str, kinds: Collection[str]) -> BackupSet:
     """Take the sources of ``kinds`` from the same point as the source ``anchor``, if they are restorable there.
 
     In a rebuild, the anchor is the source from which the cluster is rebuilt, such as ``datastore``. The k3s token and
@@ -214,7 +214,7 @@ def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]
             _log.info("taking %s from %s instead of %s: it must match %s", name, point.id, choice.point.id, anchor)
         aligned.append(SelectedSource(in_same_point[name], point))
 
-    return RecoverySet(tuple(aligned), selected.warnings)
+    return BackupSet(tuple(aligned), selected.warnings)
 
 
 def require_configured_vaults(chosen: Iterable[SelectedSource], vaults: Collection[str]) -> None:

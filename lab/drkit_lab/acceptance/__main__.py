@@ -17,7 +17,7 @@ from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, UsageE
 from drkit.common.progress import PlainReporter, Reporter
 from drkit.common.redaction import mask, register_secret
 from drkit.common.text_format import format_table
-from drkit.providers.hetzner.project import cloud_endpoint
+from drkit.target.providers.hetzner.project import cloud_endpoint
 from drkit_lab.acceptance.cluster_software import Components, lab_components, released_components
 from drkit_lab.acceptance.empty_project import AcceptanceProject, ServerOrder
 from drkit_lab.acceptance.run import SIGNALS, AcceptanceRun, ignore_signals

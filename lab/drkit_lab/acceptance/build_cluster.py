@@ -17,11 +17,11 @@ from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.sections import K3sInstallation, SshConfig
-from drkit.providers.base import SERVER, SSH_PORT, DesiredResources, Provider, ProvisionedMachine
-from drkit.restore.move_balancers import unhealthy_targets
-from drkit.restore.provision import wait_for_addresses, wait_for_ssh
-from drkit.sources.k3s.restore import install_k3s
+from drkit.restore.cutover.move_balancers import unhealthy_targets
+from drkit.restore.rebuild import install_k3s
+from drkit.restore.rebuild.provision import wait_for_addresses, wait_for_ssh
 from drkit.target.machines import NewNode
+from drkit.target.providers.base import SERVER, SSH_PORT, DesiredResources, Provider, ProvisionedMachine
 from drkit_lab.acceptance.cluster_software import Components
 from drkit_lab.generated_files import render_k3s_config
 from drkit_lab.packages import KUBERNETES_VERSION

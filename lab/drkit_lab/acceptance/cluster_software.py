@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.redaction import register_secret
-from drkit.providers.hetzner.project import cloud_endpoint
+from drkit.target.providers.hetzner.project import cloud_endpoint
 from drkit_lab import containers, docker_engine, lifecycle, releases
 from drkit_lab.generated_files import RESOLV_CONF
 from drkit_lab.hetzner_api.container_backend import ContainerBackend

@@ -10,8 +10,8 @@ from hcloud.networks import NetworkSubnet
 
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
-from drkit.providers import naming
-from drkit.providers.base import (
+from drkit.target.providers import naming
+from drkit.target.providers.base import (
     AGENT,
     SERVER,
     DesiredLoadBalancer,
@@ -20,10 +20,10 @@ from drkit.providers.base import (
     DesiredResources,
     SshKey,
 )
-from drkit.providers.hetzner import firewall_rules, server_types
-from drkit.providers.hetzner.cloud_api import HetznerApi
-from drkit.providers.hetzner.project import COLLECTIONS
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.hetzner import firewall_rules, server_types
+from drkit.target.providers.hetzner.cloud_api import HetznerApi
+from drkit.target.providers.hetzner.project import COLLECTIONS
+from drkit.target.providers.hetzner.provider import HetznerProvider
 
 RUN = "acceptance"
 """The value of drkit's label on what the run builds."""

@@ -18,12 +18,12 @@ from secrets import token_hex
 from typing import Any
 
 from drkit import __version__
+from drkit.availability.drill.verdict import EXCEEDED, EXIT_CODES, LOST
 from drkit.common import process, state
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask_document, register_secret
 from drkit.config.sections import NEW_CLUSTER, SshConfig
-from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST
 from drkit_lab.acceptance.build_cluster import DOCUMENTS, K3S_VERSION, BuiltCluster, build_cluster
 from drkit_lab.acceptance.cluster_software import Components
 from drkit_lab.acceptance.empty_project import RUN, AcceptanceProject, ServerOrder

@@ -18,7 +18,7 @@ from ruamel.yaml.error import YAMLError
 
 from drkit.common.errors import DrkitError
 from drkit.common.progress import Reporter
-from drkit.providers.naming import original_name
+from drkit.target.providers.naming import original_name
 from drkit_lab import containers, routing_config, running
 from drkit_lab.containers import RUNNING
 from drkit_lab.docker_engine import LABEL

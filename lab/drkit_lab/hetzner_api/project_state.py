@@ -23,7 +23,7 @@ from typing import Any, Protocol
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError
-from drkit.providers.hetzner.project import selector_matches
+from drkit.target.providers.hetzner.project import selector_matches
 from drkit_lab.hetzner_api.error_responses import (
     ErrorResponse,
     InjectedErrors,

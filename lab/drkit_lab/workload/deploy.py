@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from docker import DockerClient
 from docker.models.containers import Container
 
+from drkit.availability.drill import cluster_health
 from drkit.cluster.kube import fields, kubeconfig
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import HttpApi
@@ -26,7 +27,6 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.waiting import poll
-from drkit.drill import cluster_health
 from drkit_lab import containers, docker_engine, releases, routing_config, running
 from drkit_lab.generated_files import TOKEN, ContainerFile, LabFiles
 from drkit_lab.image_build import image_exists

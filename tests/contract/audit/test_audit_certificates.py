@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from drkit.audit import report
-from drkit.audit.collect_snapshot import _with_ingress_certificates
-from drkit.audit.k3s_servers import parse_certificates
-from drkit.audit.run import evaluate_snapshot
-from drkit.audit.snapshot import AuditSnapshot
+from drkit.availability.audit import report
+from drkit.availability.audit.collect_snapshot import _with_ingress_certificates
+from drkit.availability.audit.k3s_servers import parse_certificates
+from drkit.availability.audit.run import evaluate_snapshot
+from drkit.availability.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube.client import connect
 from drkit.cluster.views.network import IngressView
 from drkit.common.clock import SystemClock

@@ -11,12 +11,12 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from drkit.availability.drill.request_paths import trace_request_paths
+from drkit.availability.drill.resolved_scenario import Drill, Injection, Probe, ProbeOptions
+from drkit.availability.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.common.values import Ref
-from drkit.drill.request_paths import trace_request_paths
-from drkit.drill.resolved_scenario import Drill, Injection, Probe, ProbeOptions
-from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from tests.support.audit.reference_cluster import reference
 from tests.support.kube.api_server import resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site

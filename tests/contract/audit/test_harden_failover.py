@@ -17,19 +17,19 @@ import pytest
 from typer.testing import CliRunner
 
 from bench import failover
-from drkit.audit.failover import machine_settings, rollout
-from drkit.audit.failover.drills import SCENARIOS, STALL
-from drkit.audit.failover.report import FailoverReport
+from drkit.availability.audit.failover import machine_settings, rollout
+from drkit.availability.audit.failover.drills import SCENARIOS, STALL
+from drkit.availability.audit.failover.report import FailoverReport
+from drkit.availability.drill.baseline import AcceptedOutages, DrillBaseline, baseline_file
+from drkit.availability.drill.cluster_health import HEALTH_VIEWS, find_problems
+from drkit.availability.drill.pod_spread import read_spread, restore_spread
 from drkit.cli.main import app
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.cluster import ClusterView
 from drkit.common.clock import SystemClock
 from drkit.config.loader import update_config
 from drkit.config.sections import SshConfig
-from drkit.drill.baseline import AcceptedOutages, DrillBaseline, baseline_file
-from drkit.drill.cluster_health import HEALTH_VIEWS, find_problems
-from drkit.drill.pod_spread import read_spread, restore_spread
-from drkit.providers.hetzner.power import HetznerPower
+from drkit.target.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import serve_api
 from tests.support import ROOT
 from tests.support.hetzner.hetzner_memory import MemoryBackend
@@ -127,8 +127,10 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
             monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
             monkeypatch.setenv("HCLOUD_TOKEN", hetzner.token)
             monkeypatch.setenv("HCLOUD_ENDPOINT", hetzner.endpoint)
-            monkeypatch.setattr("drkit.drill.target_cluster.connect_machine", lambda _, node: cluster.nodes[node.name])
-            monkeypatch.setattr("drkit.drill.target_cluster.is_port_open", lambda *_: False)
+            monkeypatch.setattr(
+                "drkit.availability.drill.target_cluster.connect_machine", lambda _, node: cluster.nodes[node.name]
+            )
+            monkeypatch.setattr("drkit.availability.drill.target_cluster.is_port_open", lambda *_: False)
             monkeypatch.setattr(rollout, "STABLE_SECONDS", 0.4)
 
             user = Owner(cluster, power, tmp_path / "drkit.yaml")
@@ -176,7 +178,7 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: 
     assert owner.run("harden", "--plan", expect=23).count("to be applied") == 2
     with monkeypatch.context() as patch:
         nodes = {**cluster.nodes, AGENTS[1]: SshNode(AGENTS[1], "127.0.0.1", SshConfig(port=1))}
-        patch.setattr("drkit.drill.target_cluster.connect_machine", lambda _, node: nodes[node.name])
+        patch.setattr("drkit.availability.drill.target_cluster.connect_machine", lambda _, node: nodes[node.name])
         assert f"{AGENTS[1]} keeps its settings" in owner.run("harden")
     assert owner.state() == after
 

@@ -12,18 +12,18 @@ from typing import Any
 
 import pytest
 
-from drkit.audit.collect_snapshot import _with_backups
-from drkit.audit.rules.data_loss import _check_own_registry
-from drkit.audit.snapshot import AuditSnapshot
+from drkit.availability.audit.collect_snapshot import _with_backups
+from drkit.availability.audit.rules.data_loss import _check_own_registry
+from drkit.availability.audit.snapshot import AuditSnapshot
 from drkit.cluster.image_names import full_image_name, is_saved_image
 from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.resources import WORKLOADS
 from drkit.cluster.views.workloads import DeploymentView
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.config.image_section import ImagesConfig
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.oci_archive import list_archived_images, select_images
 from drkit.sources.images.source import ImageSource
-from drkit.sources.k3s.restore.stale_objects import WORKLOADS
 from drkit.vault.points.archive_reader import open_checked
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import MemoryApi, memory_api

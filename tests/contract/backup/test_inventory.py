@@ -17,11 +17,11 @@ import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.commands.kind import Commands
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.inventory.discover import claim_sources
 from drkit.sources.kinds import discover_kind, record_inventory, report_inventory
 from drkit.sources.postgres.kind import Databases
-from drkit.sources.volumes.discover import claim_sources
 from tests.support.kube.api_server import DEPLOYMENTS
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, mongo_server, postgres_server, redis_server, sql_server

@@ -15,7 +15,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.streams import MemoryStream
 from drkit.config.sections import SshConfig
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.k3s.kind import ServerFiles
 from tests.support.k3s.hetzner_k3s import POOL, autoscaler_objects
 from tests.support.kube.api_server import DEPLOYMENTS, resource

@@ -11,6 +11,7 @@ from typing import Any, NoReturn, cast
 import pytest
 from typer.testing import CliRunner
 
+from drkit.backup.verify.known_problems import known_problems
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.errors import (
@@ -26,7 +27,6 @@ from drkit.vault.points.archive_names import DESCRIPTOR
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
-from drkit.verify.known_problems import known_problems
 from tests.support.vault.engines import run_backup, run_prune, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.retention import only_periods

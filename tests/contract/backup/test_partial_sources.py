@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.backup.verify.recoverability import assess_recoverability
 from drkit.common.clock import SystemClock
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
@@ -19,7 +20,6 @@ from drkit.vault.points.descriptor import PARTIAL
 from drkit.vault.points.retention import points_to_keep
 from drkit.vault.points.selection import select_newest, select_point
 from drkit.vault.points.signing import load_verifier
-from drkit.verify.recoverability import assess_recoverability
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
 from tests.support.restore.step_runner import StepRunner, make_backups, make_plan

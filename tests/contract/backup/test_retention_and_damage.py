@@ -9,6 +9,7 @@ from typing import NoReturn
 
 import pytest
 
+from drkit.backup.verify.known_problems import update_known_problems
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.findings import Finding, Severity
@@ -19,7 +20,6 @@ from drkit.service.status.gather import gather_facts
 from drkit.service.status.model import (
     ClusterStatus,
 )
-from drkit.verify.known_problems import update_known_problems
 from tests.support.vault.engines import run_backup, run_prune, site_of, start_verification
 from tests.support.vault.retention import only_periods
 from tests.support.vault.several_vaults import Source, Vaults

@@ -19,7 +19,7 @@ from drkit.cluster.nodes.datastore_type import K3sServerInspection
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.state import open_directory
-from drkit.interfaces.source_kind import compare_fingerprints
+from drkit.sources.interfaces.source_kind import compare_fingerprints
 from drkit.sources.k3s.datastore.embedded import fingerprint_sqlite, snapshot_sqlite
 from tests.support.k3s.kine_database import TABLE, TOKEN, put
 

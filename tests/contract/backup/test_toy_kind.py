@@ -6,21 +6,21 @@ from typing import Any, cast
 
 import pytest
 
+from drkit.backup.browse.diff_points import diff_points
+from drkit.backup.browse.inspect_points import show_point
 from drkit.backup.run import BackupReport, BackupRequest, backup
-from drkit.browse.diff_points import diff_points
-from drkit.browse.inspect_points import show_point
+from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.common.errors import RestoreFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.config.model import Config
-from drkit.interfaces.source_kind import PointDifference
 from drkit.restore.extract_files import extract
 from drkit.restore.run import restore, resume
+from drkit.sources.interfaces.source_kind import PointDifference
 from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points.signing import load_or_create_signer
 from drkit.vault.site import Site
-from drkit.verify.run import VerifyRequest, verify
 from tests.support.toy_kind import Notes
 from tests.support.vault.engines import site_of
 from tests.support.vault.memory_vault import MemoryVault

@@ -50,7 +50,7 @@ class RecordingVault(MemoryVault):
 
 @pytest.fixture(autouse=True)
 def _short_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.verify.read_log.PERIOD_SECONDS", PERIOD.total_seconds())
+    monkeypatch.setattr("drkit.backup.verify.read_log.PERIOD_SECONDS", PERIOD.total_seconds())
 
 
 class History:

@@ -10,11 +10,11 @@ from functools import partial
 
 import pytest
 
+from drkit.availability.drill import history
+from drkit.availability.drill.report.suite import SKIPPED, SkippedScenario, SuiteResult
+from drkit.availability.drill.verdict import Verdict
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import to_document
-from drkit.drill import history
-from drkit.drill.report.suite import SKIPPED, SkippedScenario, SuiteResult
-from drkit.drill.verdict import Verdict
 from drkit.service.in_cluster import away_drills
 from drkit.service.in_cluster.away_drills import DrillHandover, DrillReturn
 from drkit.service.in_cluster.chart_release import ChartRelease

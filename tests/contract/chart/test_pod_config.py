@@ -8,6 +8,11 @@ from typing import Any
 
 import pytest
 
+from drkit.backup.recovery_key.check import check_recovery
+from drkit.backup.recovery_key.fetch import FetchRequest, fetch_configuration
+from drkit.backup.recovery_key.key import record_file, require_record
+from drkit.backup.recovery_key.publish import Effort, publish
+from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.config import secrets
@@ -16,11 +21,6 @@ from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import Secret, Server
-from drkit.recovery.check import check_recovery
-from drkit.recovery.fetch import FetchRequest, fetch_configuration
-from drkit.recovery.key import record_file, require_record
-from drkit.recovery.publish import Effort, publish
-from drkit.recovery.risk_record import accepted_risks
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.vault.points import signing
 from drkit.vault.site import open_site

@@ -14,10 +14,10 @@ from drkit.config.in_pod import RECOVERY_RECORD_KEY
 from drkit.config.job_sections import ScheduleConfig
 from drkit.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
 from drkit.config.model import Config
-from drkit.downloads.consent import CONSENT_VARIABLE
-from drkit.downloads.store import DIRECTORY_VARIABLE
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.setup.config_file import render_config
+from drkit.sources.downloads.consent import CONSENT_VARIABLE
+from drkit.sources.downloads.store import DIRECTORY_VARIABLE
 from drkit_lab.packages import HELM_VERSION
 from tests.support.chart import (
     CHART,

@@ -14,11 +14,11 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from drkit.availability.drill.faults import revert_timer
 from drkit.cli.main import app
 from drkit.cluster.kube import access_review
 from drkit.common.check_runner import CheckRunner, CheckSpec, passed
 from drkit.common.errors import VaultUnreachable
-from drkit.drill.faults import revert_timer
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node

@@ -18,7 +18,7 @@ from drkit.config.loader import load_config, update_config
 from drkit.config.sections import ClusterConfig
 from drkit.service.schedule import install_service
 from drkit.service.schedule.systemd_unit import setup_marker
-from drkit.sources.k3s.restore.stale_objects import build_restore_record
+from drkit.target.restore_marks import build_restore_record
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api
 from tests.support.site import Site
 

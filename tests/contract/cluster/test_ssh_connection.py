@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.availability.drill.probes.prober import EchoServer
 from drkit.cluster.nodes import ssh_connection
 from drkit.cluster.nodes.inventory import is_port_open
 from drkit.cluster.nodes.owner_keys import offering_owner_keys
@@ -22,7 +23,6 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from drkit.common.redaction import register_secret
-from drkit.drill.probes.prober import EchoServer
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
 from tests.contract.node_suite import cut_connection, drain, shell, shell_host, sleeping
 from tests.support.processes import descendants

@@ -21,8 +21,8 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.cluster.kube.resources import PODS
 from drkit.common.errors import Interrupted
-from drkit.sources.k3s.restore.stale_objects import PODS
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import CommandResult, finish
@@ -41,7 +41,8 @@ INVALID = 22
 INTERRUPTED = 130
 # A busy machine sends probe requests late, which would make the drill invalid. Lateness has its own tests.
 _TOLERANT_DRKIT = (
-    "from drkit.drill.judge import validity; validity.LATE_SECONDS = 60; from drkit.cli.main import main; main()"
+    "from drkit.availability.drill.judge import validity; validity.LATE_SECONDS = 60;"
+    " from drkit.cli.main import main; main()"
 )
 _USERS_TEST = f"""
 import sys
@@ -309,7 +310,7 @@ def test_interruption_before_the_first_entry_is_reported_as_such(
         record.touch()
         raise Interrupted("interrupted")
 
-    monkeypatch.setattr("drkit.drill.run.run_phases", interrupt)
+    monkeypatch.setattr("drkit.availability.drill.run.run_phases", interrupt)
     cluster.write_scenario()
     options = ["--config", str(cluster.directory / "drkit.yaml"), "--force", "backup-age"]
     result = CliRunner().invoke(app, ["drill", "run", "page-lost", *options])

@@ -11,11 +11,11 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from drkit.availability.drill import record
+from drkit.availability.drill.judge.outage_breakdown import SYNC_REP
+from drkit.availability.drill.probes.database import DATABASE
+from drkit.availability.drill.wait_events import sample_wait_events
 from drkit.common.values import Ref
-from drkit.drill import record
-from drkit.drill.judge.outage_breakdown import SYNC_REP
-from drkit.drill.probes.database import DATABASE
-from drkit.drill.wait_events import sample_wait_events
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit_lab import postgres as lab_postgres
 from tests.support.kube.fake_pod import LocalPod

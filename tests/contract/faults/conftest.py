@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from docker import DockerClient
 
+from drkit.availability.drill.faults.base import FaultContext
 from drkit.common.progress import PlainReporter
-from drkit.drill.faults.base import FaultContext
 from drkit_lab.image_build import ensure_node
 from tests.support.drill.faults import RUN
 from tests.support.lab.machine import NAME, Machine, boot_machine

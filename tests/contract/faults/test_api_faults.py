@@ -9,18 +9,18 @@ from typing import Any
 
 import pytest
 
+from drkit.availability.drill import inject_faults
+from drkit.availability.drill.faults import kubernetes_api
+from drkit.availability.drill.faults.base import FaultContext
+from drkit.availability.drill.faults.cleanup import revert_leftovers
+from drkit.availability.drill.faults.kubernetes_api import ANNOTATION
+from drkit.availability.drill.faults.revert_timer import RevertTimer
+from drkit.availability.drill.resolved_scenario import Injection
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.resources import NODES, PODS
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import FaultFailed, PreflightFailed
-from drkit.drill import inject_faults
-from drkit.drill.faults import kubernetes_api
-from drkit.drill.faults.base import FaultContext
-from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.kubernetes_api import ANNOTATION
-from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.resolved_scenario import Injection
-from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.contract.fault_suite import LONG
 from tests.support.drill.faults import RUN
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
@@ -55,7 +55,7 @@ class FakeRevertTimer:
         self.waiting = True
         return "here"
 
-    def run_guarded(self, *_: Any) -> str:
+    def run_while_armed(self, *_: Any) -> str:
         if not self.waiting:
             raise FaultFailed("the revert is not armed")
         return ""
@@ -71,7 +71,7 @@ class FakeRevertTimer:
 def revert_timer(monkeypatch: pytest.MonkeyPatch) -> FakeRevertTimer:
     """Replace all revert timers with one fake."""
     timer = FakeRevertTimer()
-    for name in ("arm", "run_guarded", "is_armed", "fire"):
+    for name in ("arm", "run_while_armed", "is_armed", "fire"):
         method = getattr(timer, name)
         monkeypatch.setattr(RevertTimer, name, lambda _, *args, method=method, **__: method(*args))
     return timer

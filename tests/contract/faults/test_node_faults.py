@@ -7,10 +7,10 @@ from typing import Any, ClassVar
 
 import pytest
 
-from drkit.drill import inject_faults
-from drkit.drill.faults.base import Fault, FaultContext
-from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.availability.drill import inject_faults
+from drkit.availability.drill.faults.base import Fault, FaultContext
+from drkit.availability.drill.faults.cleanup import revert_leftovers
+from drkit.availability.drill.faults.revert_timer import RevertTimer
 from tests.contract.fault_suite import LONG, EffectCheck
 from tests.contract.node_fault_suite import NodeFaultSuite, injection
 from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK, Machine
@@ -85,7 +85,7 @@ def test_service_restart_is_confirmed(context: FaultContext, machine: Machine) -
 def test_ineffective_restart_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
     fault = inject_faults.create_fault(injection("restart-service", unit="k3s"), context)
     fault.arm(LONG)
-    monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
+    monkeypatch.setattr(RevertTimer, "run_while_armed", lambda *_, **__: "done")
     fault.inject()
     assert fault.confirm() == ""
     fault.revert()

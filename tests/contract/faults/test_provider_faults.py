@@ -14,19 +14,25 @@ from typing import ClassVar, NoReturn
 
 import pytest
 
+from drkit.availability.drill import inject_faults
+from drkit.availability.drill.faults import revert_timer
+from drkit.availability.drill.faults.base import Fault, FaultAssessment, FaultContext
+from drkit.availability.drill.faults.cleanup import revert_leftovers
+from drkit.availability.drill.faults.revert_watchdog import (
+    LocalWatchdog,
+    RemoteWatchdog,
+    RevertNote,
+    list_notes,
+    note_file,
+)
+from drkit.availability.drill.preconditions import find_mismatched_machines
+from drkit.availability.drill.resolved_scenario import Drill, Injection
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import FaultFailed, NodeUnreachable, PreflightFailed, ProviderFailed
-from drkit.drill import inject_faults
-from drkit.drill.faults import revert_timer
-from drkit.drill.faults.base import Fault, FaultAssessment, FaultContext
-from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.revert_watchdog import LocalWatchdog, RemoteWatchdog, RevertNote, list_notes, note_file
-from drkit.drill.preconditions import find_mismatched_machines
-from drkit.drill.resolved_scenario import Drill, Injection
-from drkit.providers.factory import create_power_control
-from drkit.providers.hetzner.power import HetznerPower
-from drkit.providers.power_control import ProviderRevert
+from drkit.target.providers.factory import create_power_control
+from drkit.target.providers.hetzner.power import HetznerPower
+from drkit.target.providers.power_control import ProviderRevert
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
 from tests.support.drill.faults import CLUSTER, RUN, TARGET_NODE, is_detached, is_off, leftover_notes
@@ -130,12 +136,12 @@ class ProviderFaultSuite(FaultSuite):
     ) -> None:
         script = (
             "import sys, time\n"
-            "from drkit.drill import inject_faults as factory\n"
-            "from drkit.drill.faults.base import FaultContext\n"
-            "from drkit.drill.faults.revert_watchdog import LocalWatchdog\n"
-            "from drkit.drill.resolved_scenario import Injection\n"
+            "from drkit.availability.drill import inject_faults as factory\n"
+            "from drkit.availability.drill.faults.base import FaultContext\n"
+            "from drkit.availability.drill.faults.revert_watchdog import LocalWatchdog\n"
+            "from drkit.availability.drill.resolved_scenario import Injection\n"
             "from drkit.common.progress import PlainReporter\n"
-            "from drkit.providers.hetzner.power import HetznerPower\n"
+            "from drkit.target.providers.hetzner.power import HetznerPower\n"
             "power = HetznerPower(sys.stdin.readline().strip(), sys.argv[1], PlainReporter(), pause=0.01)\n"
             "means = FaultContext(sys.argv[3], 'of-the-test', {}, power=power, watchdog=LocalWatchdog())\n"
             "fault = factory.create_fault(Injection(fault=sys.argv[2], target='k3s-w1', after=0, duration=1), means)\n"

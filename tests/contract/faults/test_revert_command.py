@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from drkit.availability.drill import inject_faults
+from drkit.availability.drill.faults.base import FaultContext
+from drkit.availability.drill.resolved_scenario import Injection
+from drkit.availability.drill.revert import lock_drills
 from drkit.cli.main import app
 from drkit.cluster.kube import transport
 from drkit.common.errors import ClusterBusy
-from drkit.drill import inject_faults
-from drkit.drill.faults.base import FaultContext
-from drkit.drill.resolved_scenario import Injection
-from drkit.drill.revert import lock_drills
-from drkit.providers.hetzner.power import HetznerPower
+from drkit.target.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.drill.faults import CLUSTER, RUN, TARGET_NODE, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend

@@ -9,16 +9,16 @@ from typing import ClassVar
 
 import pytest
 
+from drkit.availability.drill import inject_faults
+from drkit.availability.drill.faults.base import FaultContext
+from drkit.availability.drill.faults.revert_watchdog import RemoteWatchdog
+from drkit.availability.drill.resolved_scenario import Injection
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import PreflightFailed
 from drkit.config.sections import SshConfig
-from drkit.drill import inject_faults
-from drkit.drill.faults.base import FaultContext
-from drkit.drill.faults.revert_watchdog import RemoteWatchdog
-from drkit.drill.resolved_scenario import Injection
-from drkit.providers.hetzner.power import HetznerPower
+from drkit.target.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, SHORT
 from tests.contract.node_fault_suite import NodeFaultSuite

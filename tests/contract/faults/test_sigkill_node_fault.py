@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from drkit.drill.faults.cleanup import revert_leftovers
+from drkit.availability.drill.faults.cleanup import revert_leftovers
 from tests.support.drill.faults import RUN
 from tests.support.lab.machine import NAME, PEER, SMALL_DISK, Machine
 from tests.support.waiting import until
@@ -23,9 +23,9 @@ _DRILL = """
 import json, os, signal, sys
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.config.sections import SshConfig
-from drkit.drill import inject_faults as factory
-from drkit.drill.faults.base import FaultContext
-from drkit.drill.resolved_scenario import Injection
+from drkit.availability.drill import inject_faults as factory
+from drkit.availability.drill.faults.base import FaultContext
+from drkit.availability.drill.resolved_scenario import Injection
 given = json.loads(sys.stdin.readline())
 node = SshNode(given["name"], given["address"], SshConfig(**given["ssh"]))
 context = FaultContext(given["run"], "of-the-test", {node.name: node}, k3s_servers=(node.name,))

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from drkit.drill.faults import revert_watchdog
-from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.providers.hetzner.power import HetznerPower
+from drkit.availability.drill.faults import revert_watchdog
+from drkit.availability.drill.faults.cleanup import revert_leftovers
+from drkit.target.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.drill.faults import CLUSTER, RUN, TARGET_NODE, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
@@ -30,12 +30,12 @@ pytestmark = pytest.mark.slow
 
 _DRILL = """
 import os, signal, sys, threading
-from drkit.drill import inject_faults as factory
-from drkit.drill.faults.base import FaultContext
-from drkit.drill.faults.revert_watchdog import LocalWatchdog
-from drkit.drill.resolved_scenario import Injection
+from drkit.availability.drill import inject_faults as factory
+from drkit.availability.drill.faults.base import FaultContext
+from drkit.availability.drill.faults.revert_watchdog import LocalWatchdog
+from drkit.availability.drill.resolved_scenario import Injection
 from drkit.common.progress import PlainReporter
-from drkit.providers.hetzner.power import HetznerPower
+from drkit.target.providers.hetzner.power import HetznerPower
 token, endpoint, run, cluster, hit, last = sys.stdin.readline().split()
 power = HetznerPower(token, endpoint, PlainReporter(), pause=0.01)
 fault = factory.create_fault(Injection(fault="power-off", target=hit, after=0, duration=1),

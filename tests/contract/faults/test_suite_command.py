@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from drkit.availability.drill.scenario_files import load_suite
 from drkit.cli.main import app
-from drkit.drill.scenario_files import load_suite
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 

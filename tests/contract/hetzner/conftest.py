@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from drkit.common.errors import RestoreFailed
-from drkit.providers.base import DesiredResources, Provider
-from drkit.providers.hetzner.cloud_api import HetznerApi
+from drkit.target.providers.base import DesiredResources, Provider
+from drkit.target.providers.hetzner.cloud_api import HetznerApi
 from drkit_lab.acceptance import __main__ as command
 from drkit_lab.acceptance import empty_project
 from drkit_lab.acceptance import run as acceptance_run

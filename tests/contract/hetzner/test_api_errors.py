@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
-from drkit.providers.hetzner.cloud_api import HetznerApi
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.hetzner.cloud_api import HetznerApi
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api import product_catalog
 from drkit_lab.hetzner_api.error_responses import FailedAction, RequestFault
 from drkit_lab.hetzner_api.http_server import HetznerStandIn

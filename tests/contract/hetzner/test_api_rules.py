@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
-from drkit.providers.hetzner.power import HetznerPower
-from drkit.providers.hetzner.project import read_project, select_cluster_resources
-from drkit.providers.hetzner.provider import HetznerProvider
-from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.rehearsals import reap_restores
+from drkit.target.providers.hetzner.power import HetznerPower
+from drkit.target.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.target.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.resource_planner import for_rehearsal
 from drkit_lab.hetzner_api.error_responses import RequestFault
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.hetzner_api.product_catalog import DEPRECATED_IMAGE

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from drkit.providers.hetzner.cloud_volumes import Disk
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.hetzner.cloud_volumes import Disk
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import KEY, RESTORE, create_old_cluster, requested_resources

@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.check_runner import run_check
 from drkit.config.model import Config
-from drkit.providers.hetzner import storage_box
 from drkit.setup.checks import hetzner
+from drkit.target.providers.hetzner import storage_box
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.audit.reference_cluster import node

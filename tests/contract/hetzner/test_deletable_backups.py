@@ -11,9 +11,9 @@ import pytest
 from drkit.cli.init_dialog import TerminalDialog
 from drkit.common.findings import Finding
 from drkit.config.loader import load_config, update_config
-from drkit.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.setup.offer_undeletable_copy import offer_undeletable_copy
+from drkit.target.providers.hetzner.storage_box import StorageBoxLookup
 from drkit.vault.points.descriptor import LinkedArchive
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.builders import source

@@ -12,7 +12,7 @@ import pytest
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.config.sections import SshConfig
-from drkit.interfaces.source_discovery import DiscoveryCall, start_discovery
+from drkit.sources.interfaces.source_discovery import DiscoveryCall, start_discovery
 from drkit.sources.k3s.kind import Topology
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources

@@ -10,17 +10,17 @@ import pytest
 
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.providers.base import DesiredResources, ProvisionedMachine
-from drkit.providers.hetzner.project import read_project, select_cluster_resources
-from drkit.providers.hetzner.provider import HetznerProvider
-from drkit.providers.resource_planner import for_rehearsal
+from drkit.restore.rebuild import firewall_steps
+from drkit.restore.rebuild.firewall_steps import QueryAddresses, UpdateFirewalls, keep_ssh_open
+from drkit.restore.rebuild.node_replacement import OldNode
+from drkit.restore.rebuild.node_setups import NodeSetups
 from drkit.sources.k3s.file_archive import NodeFile
-from drkit.sources.k3s.restore import firewall_steps
-from drkit.sources.k3s.restore.firewall_steps import QueryAddresses, UpdateFirewalls, keep_ssh_open
-from drkit.sources.k3s.restore.node_replacement import OldNode
-from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedMachine, NewNode, machine_step_id
+from drkit.target.providers.base import DesiredResources, ProvisionedMachine
+from drkit.target.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.target.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.resource_planner import for_rehearsal
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import (
     NODES,

@@ -15,8 +15,8 @@ from ruamel.yaml import YAML
 from drkit.cluster.host_keys import write_known_hosts
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.config.sections import SshConfig
-from drkit.providers import first_boot, naming
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers import first_boot, naming
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from hcloud._client import ClientBase
 
-from drkit.providers.base import RETAINED, DesiredResources
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.base import RETAINED, DesiredResources
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import (

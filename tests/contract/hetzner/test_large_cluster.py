@@ -18,13 +18,13 @@ from drkit.cli.restore_output import format_plan
 from drkit.cluster.nodes import inventory
 from drkit.common.process import Completed
 from drkit.config.model import Config
-from drkit.providers import factory, first_boot
-from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.restore.open_backups import Backups
 from drkit.restore.report import PlanPreview
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest
 from drkit.target import machines as target_machines
+from drkit.target.providers import factory, first_boot
+from drkit.target.providers.hetzner.project import read_project, select_cluster_resources
 from drkit_lab.hetzner_api import resource_handlers, server_handlers
 from drkit_lab.hetzner_api.error_responses import RateLimit
 from drkit_lab.hetzner_api.http_server import HetznerStandIn

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
-from drkit.providers import naming
-from drkit.providers.base import ADOPTED, CREATED
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers import naming
+from drkit.target.providers.base import ADOPTED, CREATED
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend

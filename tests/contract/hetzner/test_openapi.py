@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.hetzner_openapi import Exchange, recorded, violations
 from tests.support.hetzner.old_cluster import RESTORE, create_old_cluster, delete_resources, requested_resources

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.providers.base import DesiredResources
+from drkit.target.providers.base import DesiredResources
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import create_old_cluster, delete_resources, requested_resources

@@ -8,7 +8,7 @@ from hcloud.server_types import ServerType
 
 from drkit.common.errors import PreflightFailed
 from drkit.config.model import Config
-from drkit.restore.rebuilt_cluster import require_old_is_dead
+from drkit.restore.refill.rebuilt_cluster import require_old_is_dead
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import client
 from tests.support.partial_topology import as_topology

@@ -18,14 +18,14 @@ from drkit.common.errors import ProviderFailed
 from drkit.common.state_files import Journal
 from drkit.config.loader import load_config
 from drkit.config.model import Config
-from drkit.providers import naming
-from drkit.providers.base import REMOVED, RETAINED, DesiredResources, MachineFallback
-from drkit.providers.hetzner.project import read_project
-from drkit.providers.hetzner.provider import HetznerProvider
-from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.rehearsals import reap_restores, reap_target, rehearsing
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
+from drkit.target.providers import naming
+from drkit.target.providers.base import REMOVED, RETAINED, DesiredResources, MachineFallback
+from drkit.target.providers.hetzner.project import read_project
+from drkit.target.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.resource_planner import for_rehearsal
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
 from tests.support.hetzner.resources import CONFIG

@@ -8,7 +8,7 @@ from hcloud.locations import Location
 from hcloud.storage_box_types import StorageBoxType
 from hcloud.storage_boxes import BoundStorageBox, StorageBoxSnapshotPlan
 
-from drkit.providers.hetzner import storage_box
+from drkit.target.providers.hetzner import storage_box
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.hetzner_memory import add_storage_box
 

@@ -14,14 +14,8 @@ from docker import DockerClient
 from drkit.cluster.kube import fields
 from drkit.common.errors import TargetNotEmpty, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.datastore import (
-    DONE_STAMP,
-    STARTED_STAMP,
-    restore_etcd,
-    restore_sqlite,
-    snapshot_path,
-)
+from drkit.restore.rebuild import install_k3s
+from drkit.restore.rebuild.datastore import DONE_STAMP, STARTED_STAMP, restore_etcd, restore_sqlite, snapshot_path
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import read_recipe
 from drkit_lab.topology import DATABASE_PORT

@@ -12,7 +12,7 @@ from drkit.cluster.k3s import BINARY
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import PreflightFailed
 from drkit.config.sections import K3sInstallation
-from drkit.sources.k3s.restore import install_k3s
+from drkit.restore.rebuild import install_k3s
 from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, docker, until

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from drkit.browse.diff_points import diff_archives
+from drkit.backup.browse.diff_points import diff_archives
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.clock import SystemClock

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from drkit.browse.diff_points import diff_points
-from drkit.browse.find_items import find_items
+from drkit.backup.browse.diff_points import diff_points
+from drkit.backup.browse.find_items import find_items
 from drkit.cli.main import app
+from drkit.cluster.kube.resources import SECRETS
 from drkit.common import state
 from drkit.common.progress import PlainReporter
-from drkit.sources.k3s.restore.stale_objects import SECRETS
-from drkit.web.console_request import ConsoleCall
-from drkit.web.pages.browse import ListItems
+from drkit.service.console.console_request import ConsoleCall
+from drkit.service.console.pages.browse import ListItems
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import LIST_VERBS
@@ -107,7 +107,7 @@ def test_second_search_trusts_only_its_own_cache_of_existing_points(world: Every
 
 def test_large_volume_is_read_only_on_request(world: EveryKind, monkeypatch: pytest.MonkeyPatch) -> None:
     point = world.back_up(world.sources("volumes/docfast/uploads")).descriptor.id
-    monkeypatch.setattr("drkit.browse.find_items._MAX_UNASKED_BYTES", 1)
+    monkeypatch.setattr("drkit.backup.browse.find_items._MAX_UNASKED_BYTES", 1)
     found = find_items(world.site, "invoice", PlainReporter())
     assert found.items == ()
     for pattern in (shlex.split(found.not_searched[0])[-1], "docfast/uploads:invoice"):

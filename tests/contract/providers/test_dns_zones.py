@@ -11,8 +11,8 @@ import pytest
 
 from drkit.common.errors import ConfigurationError, ProviderFailed
 from drkit.config.dns_section import DnsAccount
-from drkit.providers.base import DnsRecordSet
-from drkit.providers.dns_zones import DnsZones, open_zones
+from drkit.target.providers.base import DnsRecordSet
+from drkit.target.providers.dns_zones import DnsZones, open_zones
 from drkit_lab.cloudflare_api import CloudflareStandIn, Refusal
 from tests.support.cloudflare_account import CLOUDFLARE_ACCOUNT
 from tests.support.retry_clock import retry_clock

@@ -6,9 +6,9 @@ import pytest
 
 from drkit.common.errors import PreflightFailed
 from drkit.config.sections import Target
-from drkit.providers.base import DesiredResources
-from drkit.providers.resource_planner import plan_resources
-from drkit.providers.ssh import SshProvider
+from drkit.target.providers.base import DesiredResources
+from drkit.target.providers.resource_planner import plan_resources
+from drkit.target.providers.ssh import SshProvider
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import RESTORE
 from tests.support.partial_topology import as_topology

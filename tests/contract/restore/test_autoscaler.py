@@ -10,8 +10,8 @@ import pytest
 from drkit.cluster import node_pools
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import KubeRefused
-from drkit.sources.k3s.restore.autoscaler import ReaddressAutoscaler, join_rewriter, readdress, rewrite_nested
-from drkit.sources.k3s.restore.node_setups import NodeSetups
+from drkit.restore.rebuild.autoscaler import ReaddressAutoscaler, join_rewriter, readdress, rewrite_nested
+from drkit.restore.rebuild.node_setups import NodeSetups
 from tests.support.k3s.hetzner_k3s import autoscaler_config, autoscaler_objects, first_boot_script
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api
 from tests.support.restore.step_runner import StepRunner, make_plan

@@ -10,12 +10,12 @@ import pytest
 from drkit.cluster.cnpg import barman_archive
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.resources import CLAIMS, PODS, VOLUMES
+from drkit.cluster.workloads.claims import find_network_volumes
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore.stale_objects import CLAIMS, PODS, VOLUMES
 from drkit.sources.postgres.restore import cnpg_adoption
 from drkit.sources.postgres.restore.cnpg_adoption import AdoptVolumes, DumpedState
-from drkit.sources.volumes.claims import find_network_volumes
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.api_server import MemoryApi
 from tests.support.kube.cluster_site import ClusterSite

@@ -10,9 +10,9 @@ import pytest
 
 from drkit.cluster.kube.api import FIELD_MANAGER, Object, Operation, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import HttpApi
+from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.errors import KubeRefused, RestoreFailed
-from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.postgres.restore.cnpg_recreate import create_cluster, remove_old_cluster
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, build_replacement
 from tests.support.kube.api_server import MemoryApi

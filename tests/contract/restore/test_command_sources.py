@@ -21,9 +21,9 @@ from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.commands.source import check_command
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.kinds import kind_of
-from drkit.sources.objects.gate.admission_policy import read_gate, store_gate
-from drkit.sources.objects.gate.model import Gate, GateStage
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
+from drkit.target.gate.admission_policy import read_gate, store_gate
+from drkit.target.gate.model import Gate, GateStage
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.api_server import GATE_KINDS
 from tests.support.kube.command_pod import CommandPod, command_pod

@@ -15,21 +15,21 @@ from drkit.cluster.kube.api import Object, list_items
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import RestoreFailed
 from drkit.common.waiting import poll
-from drkit.restore.fencing import Fence
-from drkit.restore.move_balancers import MoveBalancer
-from drkit.restore.pod_network import CheckPodNetwork
-from drkit.restore.site_health import CheckHealth
-from drkit.restore.update_dns import UpdateDns
+from drkit.restore.cutover.fencing import Fence
+from drkit.restore.cutover.move_balancers import MoveBalancer
+from drkit.restore.cutover.site_health import CheckHealth
+from drkit.restore.cutover.update_dns import UpdateDns
+from drkit.restore.rebuild.pod_network import CheckPodNetwork
 from drkit.sources.commands.dump_step import LoadDump
-from drkit.sources.objects.gate.admission_policy import store_gate
-from drkit.sources.objects.gate.keeper import gatekeeper, planned_data
-from drkit.sources.objects.gate.model import Gate, GateStage
-from drkit.sources.objects.gate.rebuild_steps import OpenGate, ReleaseReadyPods
 from drkit.steps.base import Step, StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.results import GivenUp, StepResult
+from drkit.target.gate.admission_policy import store_gate
+from drkit.target.gate.keeper import gatekeeper, planned_data
+from drkit.target.gate.model import Gate, GateStage
+from drkit.target.gate.rebuild_steps import OpenGate, ReleaseReadyPods
 from tests.support.builders import source
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, MemoryApi, memory_api, resource
 from tests.support.kube.gate_objects import cluster_role, held, held_in_cluster, mounts, pod_of, workload
@@ -93,8 +93,8 @@ class Rebuild:
         self.runner: StepRunner
 
         patch.setattr("drkit.cluster.health_urls._fetch_status", self._status)
-        patch.setattr("drkit.restore.new_addresses.NewAddresses.of_nodes", lambda _: ("192.0.2.1",))
-        patch.setattr("drkit.restore.site_health._HEALTHY_SECONDS", 0.01)
+        patch.setattr("drkit.restore.cutover.new_addresses.NewAddresses.of_nodes", lambda _: ("192.0.2.1",))
+        patch.setattr("drkit.restore.cutover.site_health._HEALTHY_SECONDS", 0.01)
         patch.setattr("drkit.steps.early_start.ASK_AGAIN_SECONDS", 0.0)
         patch.setattr("drkit.steps.executor._POLL_SECONDS", 0.02)
         patch.setattr(FakeStep, "work", defaultdict(lambda: lambda _: None))

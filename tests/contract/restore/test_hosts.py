@@ -13,11 +13,11 @@ import pytest
 
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.config.sections import SshConfig
-from drkit.sources.k3s.host import steps
+from drkit.restore.rebuild import host_steps
+from drkit.restore.rebuild.host_steps import SETUP_LOG, CreateDisk, CreateMountPoint, RunHostSetup, SetUpHost
+from drkit.restore.rebuild.node_replacement import OldNode
+from drkit.restore.rebuild.node_setups import NodeSetups
 from drkit.sources.k3s.host.record import inspect_host
-from drkit.sources.k3s.host.steps import SETUP_LOG, CreateDisk, CreateMountPoint, RunHostSetup, SetUpHost
-from drkit.sources.k3s.restore.node_replacement import OldNode
-from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode, with_code
 from drkit.target.machines import NewNode
@@ -181,7 +181,7 @@ def test_rehearsal_gets_no_iscsi_name_and_survives_a_missing_package(tmp_path: P
 
 def test_spare_without_room_for_a_disk_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = DirectoryNode(tmp_path / "spare", {})
-    monkeypatch.setattr(steps, "connect_existing_machine", lambda *_: node)
+    monkeypatch.setattr(host_steps, "connect_existing_machine", lambda *_: node)
     volume = source("volumes/shop/data", details={"node": "s1", "path": "/srv/big/data", "bytes": 2**60})
     context = runner_on(node, volume).context
 

@@ -13,8 +13,8 @@ import pytest
 from drkit.cluster.k3s import K3sSettings
 from drkit.common.errors import PreflightFailed, RestoreFailed, WrongKey
 from drkit.config.sections import K3sInstallation
-from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
+from drkit.restore.rebuild import install_k3s
+from drkit.restore.rebuild.datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
 from tests.support.k3s.directory_node import DirectoryNode
 
 SETTINGS = K3sSettings()

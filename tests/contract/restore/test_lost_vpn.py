@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster import k3s
-from drkit.providers.base import ProvisionedMachine
-from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
+from drkit.restore.rebuild.node_setups import WriteNodeFiles
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, machine_step_id
+from drkit.target.providers.base import ProvisionedMachine
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan

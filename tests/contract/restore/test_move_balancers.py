@@ -15,14 +15,14 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed
 from drkit.config.sections import SshConfig
-from drkit.providers.hetzner.project import SERVICE_UID_LABEL
-from drkit.restore.floating_ips import UNIT
-from drkit.restore.move_balancers import MoveBalancer, site_balancer
+from drkit.restore.cutover.floating_ips import UNIT
+from drkit.restore.cutover.move_balancers import MoveBalancer, site_balancer
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.selection import spool_objects
 from drkit.sources.objects.restore.service_balancers import link_balancers
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import TargetMachines
+from drkit.target.providers.hetzner.project import SERVICE_UID_LABEL
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.cutover import TOKEN, Restore, fast_provider, restore_topology
@@ -39,7 +39,7 @@ def machines() -> MemoryBackend:
 
 @pytest.fixture
 def api(machines: MemoryBackend, monkeypatch: pytest.MonkeyPatch) -> Iterator[HetznerStandIn]:
-    monkeypatch.setattr("drkit.restore.site_health._HEALTHY_SECONDS", 0.05)  # healthy at once, or never
+    monkeypatch.setattr("drkit.restore.cutover.site_health._HEALTHY_SECONDS", 0.05)  # healthy at once, or never
     monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
 
     with serve_api(machines, TOKEN) as running:

@@ -11,7 +11,7 @@ import pytest
 
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.config.loader import load_config
-from drkit.restore import provision
+from drkit.restore.rebuild import provision
 from drkit.target.machines import TargetMachines
 from tests.support.restore.planning import machine_plan
 from tests.support.restore.step_runner import StepRunner

@@ -10,10 +10,10 @@ import pytest
 
 from drkit.cluster.nodes.base import MAX_FILE_BYTES
 from drkit.common.errors import TargetNotEmpty
+from drkit.restore.rebuild import install_k3s
+from drkit.restore.rebuild.node_replacement import SKIP_FILE_CONTENT, OldNode
+from drkit.restore.rebuild.node_setups import NodeSetups
 from drkit.sources.k3s.file_archive import read_node_files
-from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT, OldNode
-from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.target.machines import NewNode
 from tests.support.k3s.directory_node import DirectoryNode

@@ -22,7 +22,7 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
 from drkit.common.values import from_document
 from drkit.config.loader import load_config
-from drkit.interfaces.source_discovery import InventoryReport
+from drkit.sources.interfaces.source_discovery import InventoryReport
 from drkit.steps.base import RestorePlan
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus, journal_paths

@@ -11,8 +11,8 @@ from drkit.cluster.k3s import parse_settings
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import RestoreFailed
 from drkit.config.image_section import ImagesConfig
+from drkit.restore.rebuild.node_setups import NodeSetups
 from drkit.sources.images.source import ImageSource
-from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.target.machines import NewNode
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import memory_api

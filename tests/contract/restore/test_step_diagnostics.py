@@ -11,12 +11,13 @@ import pytest
 from drkit.cluster import k3s
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.resources import PODS, WORKLOADS
 from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import KubeUnreachable, RestoreFailed, TargetNotEmpty
+from drkit.restore.rebuild import stale_objects
+from drkit.restore.rebuild.node_setups import NodeSetups, WriteNodeFiles
+from drkit.restore.rebuild.node_steps import RemoveStaleObjects, RestoreDatastore
 from drkit.restore.waiting_pods import report_waiting_pods
-from drkit.sources.k3s.restore import stale_objects
-from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
-from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects, RestoreDatastore
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.results import StepResult
@@ -50,7 +51,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
             ("shop", "worker", "containerStatuses", "worker:1", {"reason": "CrashLoopBackOff"}),
         ):
             status = {key: [{"image": image, "state": {"waiting": waiting}}]}
-            site.api.put(stale_objects.PODS, {"metadata": {"namespace": namespace, "name": name}, "status": status})
+            site.api.put(PODS, {"metadata": {"namespace": namespace, "name": name}, "status": status})
         yield site.api
 
 
@@ -80,7 +81,7 @@ def test_step_that_fails_waiting_lists_the_failed_pulls(api: MemoryApi) -> None:
 def test_step_that_fails_waiting_lists_the_pods_at_the_gate(api: MemoryApi) -> None:
     for name, message in (("registry", "ValidatingAdmissionPolicy 'drkit-gate' denied request"), ("big", "no memory")):
         status = {"conditions": [{"type": "PodScheduled", "status": "False", "message": message}]}
-        api.put(stale_objects.PODS, {"metadata": {"namespace": "shop", "name": name}, "status": status})
+        api.put(PODS, {"metadata": {"namespace": "shop", "name": name}, "status": status})
 
     with pytest.raises(RestoreFailed) as excinfo:
         run_step(StepRunner(PLAN, api=connect(api.access)), 0, times_out=True)
@@ -101,7 +102,7 @@ def test_workload_that_ignores_its_saved_image_gets_the_command_that_starts_it(a
         spec = {"containers": [{"name": "app", "image": image, "imagePullPolicy": "Always"}]}
         status = {"containerStatuses": [{"image": image, "state": {"waiting": {"reason": "ErrImagePull"}}}]}
         labels = {"labels": {"pod-template-hash": "5d8"}}
-        api.put(stale_objects.PODS, {"metadata": metadata | labels, "spec": spec, "status": status})
+        api.put(PODS, {"metadata": metadata | labels, "spec": spec, "status": status})
 
     images = source("images", details={"saved": {"r.example/site:latest": ["amd64"]}})
     runner = StepRunner(PLAN, [images], api=connect(api.access))
@@ -135,7 +136,7 @@ def test_workload_pinned_to_a_node_that_was_renamed_is_reported(api: MemoryApi) 
         spec = {"template": {"spec": {"nodeSelector": {"kubernetes.io/hostname": node}}}}
         metadata = {"namespace": "shop", "name": f"on-{node}"}
         api.put(
-            stale_objects.WORKLOADS[0],
+            WORKLOADS[0],
             {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec},
         )
     runner = StepRunner(PLAN, [source("datastore", ended="2026-03-01T00:00:00Z")], api=connect(api.access))

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.kube.resources import STORAGE_CLASSES
 from drkit.common.errors import RestoreFailed
+from drkit.sources.objects.restore.storage_moves import StorageMoves, move_restored_storage
 from drkit.sources.volumes import storage_waits
-from drkit.sources.volumes.storage_classes import STORAGE_CLASSES
-from drkit.sources.volumes.storage_moves import StorageMoves, move_restored_storage
 from drkit.sources.volumes.storage_waits import awaiting_storage
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.k3s import hosts

@@ -18,10 +18,10 @@ import pytest
 
 from drkit.cluster import k3s
 from drkit.common.errors import PreflightFailed
+from drkit.restore.rebuild.node_setups import NodeSetups, WriteNodeFiles
+from drkit.restore.rebuild.vpn_steps import JoinTailnet
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.network import tailscale
-from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
-from drkit.sources.k3s.restore.vpn_steps import JoinTailnet
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.vault.points.descriptor import SourceEntry

@@ -14,15 +14,15 @@ from typing import Any, cast
 
 import pytest
 
+from drkit.availability.drill.choose_targets import resolve_probes
+from drkit.availability.drill.measurement import ProbeContext, connect_probes
+from drkit.availability.drill.probes.__main__ import create_client
+from drkit.availability.drill.probes.client import RequestFailed, TunnelAddresses
+from drkit.availability.drill.scenario_model import HttpProbeSpec
+from drkit.availability.drill.snapshot import ClusterSnapshot
 from drkit.cluster import health_urls
 from drkit.cluster.health_urls import check_health_url, describe_outage, probe_health_urls
 from drkit.config.health_section import HealthUrl
-from drkit.drill.choose_targets import resolve_probes
-from drkit.drill.measurement import ProbeContext, connect_probes
-from drkit.drill.probes.__main__ import create_client
-from drkit.drill.probes.client import RequestFailed, TunnelAddresses
-from drkit.drill.scenario_model import HttpProbeSpec
-from drkit.drill.snapshot import ClusterSnapshot
 from drkit_lab.workload.artifacts import generate_certificate
 
 GREETING = b"220 mail.example ESMTP\r\n"

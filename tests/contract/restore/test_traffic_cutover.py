@@ -17,14 +17,14 @@ import pytest
 from drkit.cluster.health_urls import check_health_url
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
-from drkit.providers.base import OldMachine
 from drkit.restore import teardown
-from drkit.restore.fencing import FencedCluster, MovedTraffic, probe_old_cluster
-from drkit.restore.site_health import CheckHealth
+from drkit.restore.cutover.fencing import FencedCluster, MovedTraffic, probe_old_cluster
+from drkit.restore.cutover.site_health import CheckHealth
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import GivenUp, OldDnsRecord
 from drkit.target.machines import TargetMachines
+from drkit.target.providers.base import OldMachine
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.hetzner import old_cluster
@@ -45,7 +45,7 @@ def machines() -> MemoryBackend:
 def api(machines: MemoryBackend, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[HetznerStandIn]:
     """Run the stand-in and point the environment at it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr("drkit.restore.site_health._HEALTHY_SECONDS", 0.2)  # healthy at once, or never
+    monkeypatch.setattr("drkit.restore.cutover.site_health._HEALTHY_SECONDS", 0.2)  # healthy at once, or never
     with serve_api(machines, TOKEN) as running:
         monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
         monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
@@ -89,7 +89,7 @@ def test_live_cluster_is_not_powered_off_without_consent(
     case = start_restore(api, tmp_path, port)
     case.with_options()
     if silent:
-        monkeypatch.setattr("drkit.restore.old_cluster.probe_endpoints", lambda *_: ())
+        monkeypatch.setattr("drkit.restore.cutover.old_cluster.probe_endpoints", lambda *_: ())
     before = old_cluster.project_state(api)
     for work in (
         case.preflight,

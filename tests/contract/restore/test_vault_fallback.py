@@ -22,12 +22,11 @@ from drkit.common import state
 from drkit.common.errors import DrkitError, RestoreFailed, VaultConnectionLost, VerificationFailed
 from drkit.common.values import Ref
 from drkit.config.sections import Target
-from drkit.providers.base import ProvisionedMachine
 from drkit.restore.planner import planned_sources
+from drkit.restore.rebuild.datastore import DatastoreArchive, upload_archive
+from drkit.restore.rebuild.node_setups import NodeSetups, WriteNodeFiles
 from drkit.restore.report import RestoreReport
 from drkit.sources.k3s.cluster_topology import TopologySource
-from drkit.sources.k3s.restore.datastore import DatastoreArchive, upload_archive
-from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.source import ManifestsSource
@@ -37,6 +36,7 @@ from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.plan_findings import PlanCode
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import CreatedMachine, NewNode
+from drkit.target.providers.base import ProvisionedMachine
 from drkit.vault.base import VaultReader
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import PARTIAL

@@ -19,18 +19,18 @@ from drkit.config.health_section import HealthUrl
 from drkit.config.in_pod import for_component
 from drkit.config.loader import load_config
 from drkit.config.sections import ClusterConfig
-from drkit.providers.base import DnsRecordSet
 from drkit.restore import teardown
-from drkit.restore.check_names import CheckPublicNames
-from drkit.restore.fencing import traffic_plan
-from drkit.restore.site_health import CheckHealth
-from drkit.restore.update_dns import UpdateDns, changed_records
+from drkit.restore.cutover.check_names import CheckPublicNames
+from drkit.restore.cutover.fencing import traffic_plan
+from drkit.restore.cutover.site_health import CheckHealth
+from drkit.restore.cutover.update_dns import UpdateDns, changed_records
 from drkit.setup.complete_config import add_dns_read_token
 from drkit.steps.results import StepMessage
 from drkit.target.admin_api import AdminApi
-from drkit.traffic.accounts import DnsAccounts
-from drkit.traffic.model import Entrance, EntranceKind, PublicName, RecordedTraffic
-from drkit.traffic.survey import TrafficObjects, survey_traffic
+from drkit.target.providers.base import DnsRecordSet
+from drkit.target.traffic.accounts import DnsAccounts
+from drkit.target.traffic.model import Entrance, EntranceKind, PublicName, RecordedTraffic
+from drkit.target.traffic.survey import TrafficObjects, survey_traffic
 from drkit_lab.cloudflare_api import CloudflareStandIn, Refusal
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.chart import REQUIRED, as_component
@@ -229,7 +229,7 @@ def test_tunnel_is_a_sign_of_life_only_before_the_fence(restore: Restore, public
 def test_site_has_to_answer_as_recorded_and_not_with_200(
     restore: Restore, public_dns: PublicDns, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.restore.site_health._HEALTHY_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.restore.cutover.site_health._HEALTHY_SECONDS", 0.0)
 
     with website(401) as with_login, website(200) as without_login:
         record_tunnel(restore, public_dns, with_login, 401)

@@ -13,9 +13,9 @@ from drkit.cluster.kube.client import connect
 from drkit.common.values import to_document
 from drkit.config.sections import Target
 from drkit.sources.k3s.cluster_topology import TopologySource
-from drkit.traffic.entrances import TunnelConnector
-from drkit.traffic.moves import Move, PlannedMove, TrafficPlan
-from drkit.traffic.survey import TrafficObjects, survey_traffic
+from drkit.target.traffic.entrances import TunnelConnector
+from drkit.target.traffic.moves import Move, PlannedMove, TrafficPlan
+from drkit.target.traffic.survey import TrafficObjects, survey_traffic
 from drkit_lab.cloudflare_api import CloudflareStandIn
 from tests.support.cloudflare_account import CLOUDFLARE_ACCOUNT
 from tests.support.kube.api_server import memory_api, resource
@@ -260,7 +260,7 @@ def test_names_that_never_resolve_do_not_stall_the_backup(owner: Owner, monkeypa
     owner.dns.values[SHOP] = BALANCER
     look_up = owner.dns.look_up
     monkeypatch.setattr(owner.dns, "look_up", lambda host: look_up(host) if host == SHOP or ended.wait() else [])
-    monkeypatch.setattr("drkit.traffic.survey._PHASE_SECONDS", 1.0)
+    monkeypatch.setattr("drkit.target.traffic.survey._PHASE_SECONDS", 1.0)
 
     moves = owner.plan(ingress("a1.example"), ingress(SHOP)).moves
     ended.set()
@@ -345,7 +345,7 @@ def test_external_dns_does_not_follow_a_route_that_it_does_not_watch(owner: Owne
 
 
 def test_names_over_the_limit_are_reported(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.traffic.survey._MAX_ENTRIES", 2)
+    monkeypatch.setattr("drkit.target.traffic.survey._MAX_ENTRIES", 2)
     hosts = ("a.example", "b.example", "c.example")
     owner.connectors = [TunnelConnector(workload="hostile/Deployment/a", address=TUNNEL, hosts=hosts)]
 

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from drkit.common.errors import SourceFailed
-from drkit.rehearsal.upgrade.data_changes import compare_data, read_fingerprints
+from drkit.restore.rehearsal.upgrade.data_changes import compare_data, read_fingerprints
 from tests.support.volume_site import SOURCE, VolumeSite
 
 

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
+from drkit.cluster.node_runtime.archive import ARCHITECTURES, BUNDLED, VERSION, find_archive
+from drkit.cluster.node_runtime.debian_mirror import MIRROR_VARIABLE, SUITE, apt_mirror
 from drkit.cluster.nodes import runtime
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import SourceFailed
-from drkit.node_runtime.archive import ARCHITECTURES, BUNDLED, VERSION, find_archive
-from drkit.node_runtime.debian_mirror import MIRROR_VARIABLE, SUITE, apt_mirror
 from drkit_lab.storage_box_server import BorgServer
 from tests.support import ROOT
 from tests.support.node_runtime import NodeWithPrograms, shared_runtime
@@ -147,7 +147,7 @@ def test_mirror_is_not_trusted(ensure: Ensure, mirror: Path, monkeypatch: pytest
         ensure()
 
     # To a later drkit, today's signed release is a replayed one.
-    monkeypatch.setattr("drkit.node_runtime.debian_mirror._OLDEST_POINT_RELEASES", {SUITE: (13, 100)})
+    monkeypatch.setattr("drkit.cluster.node_runtime.debian_mirror._OLDEST_POINT_RELEASES", {SUITE: (13, 100)})
     with pytest.raises(SourceFailed, match=r"InRelease is refused: expected Debian 13\.100 or later"):
         ensure()
 

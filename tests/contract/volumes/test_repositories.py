@@ -8,23 +8,23 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from drkit.accept.loss import accept_losses
 from drkit.backup import linked_repositories
+from drkit.backup.accept.loss import accept_losses
 from drkit.backup.linked_repositories import due_share, expired_archives, unsealed_transfers
+from drkit.backup.prune.run import prune
+from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.interfaces.linked_source import RepositoryShare
-from drkit.prune.run import prune
 from drkit.service.status.run import read_status
 from drkit.service.status.vault_keys import read_key_findings
 from drkit.setup.key_rotation import replace_passphrase
+from drkit.sources.interfaces.linked_source import RepositoryShare
 from drkit.sources.kinds import linked_kind_of
 from drkit.vault.base import Archive
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_names import new_point_id
-from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.packages import find_borg
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
 from tests.support.clocks import ManualClock

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from drkit.backup.prune.run import PruneReport, prune
 from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
-from drkit.prune.run import PruneReport, prune
 from drkit.service.status.assess import assess_status
 from drkit.service.status.gather import gather_facts
 from drkit.service.status.report import render_status_text

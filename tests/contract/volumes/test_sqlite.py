@@ -19,7 +19,7 @@ import pytest
 
 from drkit.sources.volumes.agent import sqlite_files, sqlite_wal
 from drkit.sources.volumes.agent.scan import Listing, Walk, open_regular
-from drkit.sources.volumes.agent.sqlite_copy import LiveDatabase, NoCopy
+from drkit.sources.volumes.agent.sqlite_snapshot import LiveDatabase, NoCopy
 from tests.support.busy_applications import writing
 from tests.support.volume_site import VolumeSite, contents, settle, volume_site
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from drkit.borg_internals import guard
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.sources.volumes import agent_session
+from drkit.vault.borg_internals import guard
 from tests.support.volume_site import VolumeSite
 
 

@@ -17,11 +17,11 @@ from urllib.parse import quote, quote_plus
 import pytest
 from psycopg import sql
 
+from drkit.backup.recovery_key.key import RecoveryKey, generate_secret
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.config.loader import load_config
-from drkit.interfaces.source import SourceStream
-from drkit.recovery.key import RecoveryKey, generate_secret
+from drkit.sources.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive
 from drkit.vault.borg import open_vaults
 from drkit_lab.postgres import LabPostgres
@@ -134,7 +134,7 @@ class Owner:
         logins = self.box.directory / "authorized_keys"
         options, _, _ = logins.read_text().partition(" ssh-")
         logins.write_text(f"{logins.read_text()}\n{options} {self.recovery_login}\n")
-        (self.site.path / "drkit.recovery.next").write_text(self.secrets["the recovery key"])
+        (self.site.path / "drkit.backup.recovery_key.next").write_text(self.secrets["the recovery key"])
 
         self.site.run(*CREATE_KEY)
         return take_recovery_key(self.site.path, self.key_directory)
@@ -241,7 +241,7 @@ def test_no_secret_leaks_to_output_files_notifications_or_processes(
     detector.capture_files(owner.site.path, ())
     leaked = {leak.partition(":")[0] for leak in detector.find_leaks(owner.every_secret())}
     assert {"the passphrase", "the database's password", "the box's key", "the signing key"} <= leaked  # control case
-    assert {"borg", "pg_dump", "ssh", "gate.py", "postgres"} <= detector.programs
+    assert {"borg", "pg_dump", "ssh", "commit_pipe.py", "postgres"} <= detector.programs
 
 
 def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,8 +13,8 @@ import pytest
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import SourceFailed
 from drkit.sources.k3s import file_archive
-from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.sources.k3s.unpack_files import unpack_node_files
 from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.node_access import connect_node, read_source, shell

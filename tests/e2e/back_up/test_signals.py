@@ -54,7 +54,7 @@ def revert(**_):
             print(input(), file=sys.stderr)
 
 sys.modules["pydantic"] = None  # on a busy machine, there is no time to import it before the deadline
-shutdown.start_watchdog()
+shutdown.start_exit_timer()
 handle_errors(globals()[sys.argv[1]])(as_json=True)
 """
 

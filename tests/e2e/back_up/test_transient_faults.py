@@ -13,17 +13,17 @@ from typing import Any
 
 import pytest
 
+from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import NodeUnreachable, VaultConnectionLost, VaultUnreachable, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.common.state import cache_dir
 from drkit.config.copy_section import CopyConfig
-from drkit.interfaces.source_discovery import start_discovery
+from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.vault.base import StoredArchive
 from drkit.vault.copies.bucket import LockedBucket
 from drkit.vault.points.archive_reader import checked_blocks
 from drkit.vault.site import open_site
-from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer

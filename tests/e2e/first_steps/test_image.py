@@ -46,8 +46,8 @@ from generate_series(%s::int, %s::int) as id
 _ROWS = "select notes::text from notes order by id"
 _DOWNLOAD_AND_RUN = """
 import subprocess, sys
-from drkit.downloads.catalog import server_download
-from drkit.downloads.store import ensure_download
+from drkit.sources.downloads.catalog import server_download
+from drkit.sources.downloads.store import ensure_download
 
 server, series = sys.argv[1:]
 programs = ensure_download(server_download(server, series))

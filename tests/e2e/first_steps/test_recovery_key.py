@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
+from drkit.backup.recovery_key.key import SECRET_PREFIX, parse_key
+from drkit.backup.recovery_key.publish import keep_published
+from drkit.backup.recovery_key.sealed import unseal
 from drkit.common.clock import format_timestamp
 from drkit.common.progress import PlainReporter
 from drkit.config.loader import load_config, update_config
-from drkit.recovery.key import SECRET_PREFIX, parse_key
-from drkit.recovery.publish import keep_published
-from drkit.recovery.sealed import unseal
-from drkit.rehearsal.blank_machine import blank_machine
+from drkit.restore.rehearsal.blank_machine import blank_machine
 from drkit.vault.site import open_site
 from drkit_lab.packages import ensure_conda_programs
 from drkit_lab.storage_box_server import run_storage_box

@@ -21,13 +21,13 @@ from playwright.sync_api import Browser, Page, expect
 from psycopg import sql
 
 from drkit.common.values import from_document
-from drkit.rehearsal.record import save_record
+from drkit.restore.rehearsal.record import save_record
+from drkit.service.console.known_requests import KNOWN_REQUESTS
+from drkit.service.console.server.console_app import create_app
+from drkit.service.console.server.login import issue_token
+from drkit.service.console.server.routes import routes
+from drkit.service.console.server.settings import ServerSettings
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
-from drkit.web.known_requests import KNOWN_REQUESTS
-from drkit.web.server.console_app import create_app
-from drkit.web.server.login import issue_token
-from drkit.web.server.routes import routes
-from drkit.web.server.settings import ServerSettings
 from tests.support.audit.reference_cluster import reference
 from tests.support.console import HOSTILE, Console, chromium, running_console, settle, write_drills
 from tests.support.html_checks import browser_needed

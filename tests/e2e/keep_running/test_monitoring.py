@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
+from drkit.backup.recovery_key.check import RecoveryKeyFacts
 from drkit.common.clock import parse_timestamp
 from drkit.common.progress import PlainReporter
-from drkit.recovery.check import RecoveryFacts
 from drkit.service.monitor import prometheus
 from drkit.service.status.facts import JobFacts
 from drkit_lab.image_build import ensure_base
@@ -57,7 +57,7 @@ def test_scheduler_publishes_metrics_after_each_job(site: Site, small_database: 
 
 def test_every_dashboard_query_returns_data(tmp_path: Path) -> None:
     job = JobFacts("backup", "backup", failing=False, exit_code=0, succeeded=parse_timestamp("2026-03-01T12:01:00Z"))
-    status = sample_status(jobs=(job,), recovery=RecoveryFacts(name="docfast-1a2b3c4d"))
+    status = sample_status(jobs=(job,), recovery=RecoveryKeyFacts(name="docfast-1a2b3c4d"))
     panels = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
     queries = {(panel["title"], target["expr"]) for panel in panels for target in panel.get("targets", ())}
     with (

@@ -9,12 +9,12 @@ from typing import Any, ClassVar
 import pytest
 from docker import DockerClient
 
-from drkit.drill import inject_faults
-from drkit.drill.faults import revert_watchdog
-from drkit.drill.faults.base import FaultContext
-from drkit.drill.faults.revert_watchdog import LocalWatchdog, RemoteWatchdog
-from drkit.drill.resolved_scenario import Injection
-from drkit.providers.power_control import ProviderRevert
+from drkit.availability.drill import inject_faults
+from drkit.availability.drill.faults import revert_watchdog
+from drkit.availability.drill.faults.base import FaultContext
+from drkit.availability.drill.faults.revert_watchdog import LocalWatchdog, RemoteWatchdog
+from drkit.availability.drill.resolved_scenario import Injection
+from drkit.target.providers.power_control import ProviderRevert
 from drkit_lab import containers, running
 from drkit_lab.containers import RUNNING
 from drkit_lab.provider import LabPower

@@ -14,13 +14,13 @@ from docker import DockerClient
 from drkit.cluster.host_keys import write_known_hosts
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.config.sections import SshConfig, Target
-from drkit.providers import first_boot, naming
-from drkit.providers.base import HEALTHY, DesiredResources, DnsRecordSet, Provider, ProvisionedMachine
-from drkit.providers.hetzner.cloud_api import require_resource
-from drkit.providers.hetzner.project import read_project, select_cluster_resources
-from drkit.providers.hetzner.provider import HetznerProvider
-from drkit.providers.hetzner.servers import public_addresses
-from drkit.providers.resource_planner import plan_resources
+from drkit.target.providers import first_boot, naming
+from drkit.target.providers.base import HEALTHY, DesiredResources, DnsRecordSet, Provider, ProvisionedMachine
+from drkit.target.providers.hetzner.cloud_api import require_resource
+from drkit.target.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.target.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.hetzner.servers import public_addresses
+from drkit.target.providers.resource_planner import plan_resources
 from drkit_lab import containers, running
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn

@@ -15,7 +15,7 @@ from docker import DockerClient
 from docker.models.containers import Container
 
 from drkit.config.loader import load_config
-from drkit.providers import factory, naming
+from drkit.target.providers import factory, naming
 from drkit_lab import containers, docker_engine, running
 from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.hetzner_api.container_backend import serve_lab_api

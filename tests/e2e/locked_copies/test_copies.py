@@ -13,18 +13,18 @@ from pathlib import Path
 
 import pytest
 
+from drkit.backup.copies.run import CopyRequest, copy_backups
 from drkit.backup.create_point import create_point
+from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
-from drkit.copy.run import CopyRequest, copy_backups
-from drkit.interfaces.source import Source
 from drkit.service.status.run import read_status
+from drkit.sources.interfaces.source import Source
 from drkit.sources.kinds import KINDS
 from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.vault.copies.index import PIECE_BYTES
 from drkit.vault.site import open_site
-from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres
 from tests.support.clocks import ManualClock

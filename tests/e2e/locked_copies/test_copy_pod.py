@@ -10,10 +10,10 @@ from pathlib import Path
 import pyrage
 import pytest
 
+from drkit.backup.recovery_key.key import record_file, require_record
+from drkit.backup.recovery_key.publish import Effort, publish
+from drkit.backup.recovery_key.sealed import unseal
 from drkit.config.in_pod import COMPONENT_VARIABLE
-from drkit.recovery.key import record_file, require_record
-from drkit.recovery.publish import Effort, publish
-from drkit.recovery.sealed import unseal
 from drkit.vault.site import open_site
 from tests.support.chart import REQUIRED, Installation
 from tests.support.s3_servers import S3Server, seaweedfs

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from botocore.exceptions import ClientError
 
+from drkit.backup.copies.run import CopyRequest, copy_backups
 from drkit.backup.create_point import create_point
+from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.progress import PlainReporter
-from drkit.copy.run import CopyRequest, copy_backups
-from drkit.interfaces.source import Source
+from drkit.sources.interfaces.source import Source
 from drkit.sources.kinds import KINDS
 from drkit.sources.postgres.wal import base_backups
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
-from drkit.verify.run import VerifyRequest, verify
 from tests.support.copied_site import add_copy
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.s3_servers import S3Bucket, S3Server, seaweedfs

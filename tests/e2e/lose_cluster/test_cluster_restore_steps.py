@@ -22,9 +22,9 @@ from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import ClusterBusy, ConfigurationError, KubeRefused, RestoreFailed, TargetNotEmpty
 from drkit.config.patch_section import ObjectPatch
-from drkit.sources.objects.gate.admission_policy import read_gate
 from drkit.sources.objects.restore.steps import reapply_patches
 from drkit.target.admin_api import AdminApi, ApiMachine
+from drkit.target.gate.admission_policy import read_gate
 from tests.support.kube import sample_objects
 from tests.support.kube.gate_objects import held_in_cluster
 from tests.support.kube.manifest_export import Exported

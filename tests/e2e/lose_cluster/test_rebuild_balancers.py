@@ -15,8 +15,8 @@ from hcloud.locations import Location
 from hcloud.networks import NetworkSubnet
 from hcloud.server_types import ServerType
 
-from drkit.providers.hetzner.project import SERVICE_UID_LABEL
-from drkit.restore.floating_ips import UNIT
+from drkit.restore.cutover.floating_ips import UNIT
+from drkit.target.providers.hetzner.project import SERVICE_UID_LABEL
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.k3s.standin import paths
 from tests.support.hetzner.old_cluster import add_api_balancer, client, delete_resources

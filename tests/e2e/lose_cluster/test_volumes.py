@@ -20,8 +20,8 @@ from docker import DockerClient
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object
+from drkit.cluster.workloads import claims
 from drkit.common.progress import PlainReporter
-from drkit.sources.volumes import claims
 from drkit_lab import running as running_lab
 from drkit_lab.generated_files import IMAGE, LOCATION, SERVER_TYPE
 from drkit_lab.hetzner_api.container_backend import serve_lab_api

@@ -18,7 +18,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import BackupFailed, SourceFailed, Stalled, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.config.loader import load_config
-from drkit.interfaces.source_discovery import start_discovery
+from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client import programs

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from drkit.accept.loss import accept_losses
+from drkit.backup.accept.loss import accept_losses
 from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream

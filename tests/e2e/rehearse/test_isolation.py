@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from drkit.config.loader import update_config
-from drkit.isolation.guard.settings import RECORD_FILE
-from drkit.isolation.machines import DIRECTORY
+from drkit.target.isolation.machines import DIRECTORY
+from drkit.target.isolation.sentry.settings import RECORD_FILE
 from tests.support.hollow.host_programs import install
 from tests.support.hollow.node_agent import SANDBOX_ANNOTATION, STARTED_PODS
 from tests.support.hollow.owner import init, network, owner
@@ -104,7 +104,7 @@ def test_workloads_start_after_the_proof_and_reach_nothing(
 
 def test_nothing_starts_if_the_rules_are_lost(owner: Site, network: HollowNetwork, listener: socket.socket) -> None:
     live, spare = protect(owner, network, {})
-    flush = f"[Service]\nExecStartPost=sh {DIRECTORY}/guard unload\n"
+    flush = f"[Service]\nExecStartPost=sh {DIRECTORY}/sentry unload\n"
     install(spare, {"/etc/systemd/system/k3s.service.d/flush.conf": flush})
 
     result = owner.run("rehearse", "--keep", "--to=new-cluster", expect=None)

@@ -1,4 +1,4 @@
-"""Real packets against the rules and the guard, on hollow servers without k3s. The test's network is the outside."""
+"""Real packets against the rules and the sentry, on hollow servers without k3s. The test's network is the outside."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ import pytest
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed
 from drkit.config.sections import SshConfig
-from drkit.isolation import machines
-from drkit.isolation.allowed import AllowedDestination, addresses_by_name
-from drkit.isolation.attempts import list_attempts
-from drkit.isolation.guard.lookups import placeholder_of
-from drkit.isolation.guard.settings import GuardSettings
-from drkit.isolation.rules import render_rules
+from drkit.target.isolation import machines
+from drkit.target.isolation.allowed import AllowedDestination, addresses_by_name
+from drkit.target.isolation.attempts import list_attempts
+from drkit.target.isolation.rules import render_rules
+from drkit.target.isolation.sentry.lookups import placeholder_of
+from drkit.target.isolation.sentry.settings import SentrySettings
 from tests.support.hollow import sandboxes
 from tests.support.hollow.servers import HollowServer, hollow_network
 from tests.support.waiting import until
@@ -42,7 +42,7 @@ POD, HOST_POD, REDIRECTED_POD, MACVLAN_POD = (str(uuid.uuid4()) for _ in range(4
 POD_ADDRESSES = ("10.42.0.2", "fd42::2")
 PYTHON = f"{sys.executable} -I -S -c"
 
-# Arguments: PORT HOST…. It waits for no answer, and keeps its sockets until the guard has seen them.
+# Arguments: PORT HOST…. It waits for no answer, and keeps its sockets until the sentry has seen them.
 SEND = """
 import socket, sys, time
 sockets = []
@@ -81,7 +81,7 @@ class Rehearsal:
         members = [machines.inspect_network(node, []) for node in self.nodes]
 
         for server, node, network in zip(self.servers, self.nodes, members, strict=True):
-            settings = GuardSettings(
+            settings = SentrySettings(
                 address=server.address,
                 pass_number=machines.new_pass_number(),
                 nameservers=list(network.nameservers),
@@ -203,8 +203,8 @@ def test_no_packet_passes_unless_the_rules_are_off(rehearsal: Rehearsal) -> None
     assert not is_refused_by(virtual_address)
     assert "lladdr" not in subprocess.check_output(["ip", "neighbor", "show", virtual_address], text=True)
 
-    # As after a reboot in which the guard fails, only the start of k3s brings the rules back.
-    first.run(f"systemctl stop {machines.UNIT}; sh {machines.DIRECTORY}/guard unload")
+    # As after a reboot in which the sentry fails, only the start of k3s brings the rules back.
+    first.run(f"systemctl stop {machines.UNIT}; sh {machines.DIRECTORY}/sentry unload")
     with pytest.raises(RestoreFailed, match="not in force"):
         machines.read_record(node)
 
@@ -258,7 +258,7 @@ def test_lookups_stay_inside_and_name_the_attempts(rehearsal: Rehearsal) -> None
     ]
 
     def attempts() -> set[str]:
-        rehearsal.send(HOST_POD, 7844, "tunnel.example.com")  # on a busy machine, the guard may miss a short socket
+        rehearsal.send(HOST_POD, 7844, "tunnel.example.com")  # on a busy machine, the sentry may miss a short socket
         listed = list_attempts({"first": machines.read_record(node)}, pods, inside=[])
         return {f"{item.namespace} {item.destination}/{item.protocol}" for item in listed if item.namespace}
 
@@ -274,8 +274,8 @@ def test_lookups_stay_inside_and_name_the_attempts(rehearsal: Rehearsal) -> None
         nameserver.settimeout(30)
         rehearsal.run("", "getent ahostsv4 images.example.com >/answer 2>&1 &")
 
-        query, guard = nameserver.recvfrom(512)
+        query, sentry = nameserver.recvfrom(512)
         record = b"\xc0\x0c\0\1\0\1\0\0\0\5\0\4" + socket.inet_aton(INTERNET)
-        nameserver.sendto(query[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + query[12:] + record, guard)
+        nameserver.sendto(query[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + query[12:] + record, sentry)
 
     until(lambda: rehearsal.run("", "cat /answer").startswith(INTERNET))

@@ -24,7 +24,7 @@ from drkit.cluster.kube.kubeconfig import SERVICE_ACCOUNT
 from drkit.common import process
 from drkit.common.errors import NOT_SAFE
 from drkit.config.loader import update_config
-from drkit.providers.naming import CREATED_BY
+from drkit.target.providers.naming import CREATED_BY
 from drkit_lab.cloudflare_api import serve_cloudflare
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.k3s.standin import paths

@@ -9,7 +9,7 @@ import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.common.errors import UsageError
-from drkit.rehearsal.upgrade.manifest_file import read_manifests
+from drkit.restore.rehearsal.upgrade.manifest_file import read_manifests
 from drkit.sources.objects.upgrade_effects import UpgradeEffects, _list_live
 from tests.support.lab.planes import plane
 from tests.support.waiting import until

@@ -13,7 +13,7 @@ import pytest
 
 from drkit.cluster.sql.session import StatementFailed, try_statement
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
-from drkit.sources.k3s.restore.datastore import _load as load_datastore
+from drkit.restore.rebuild.datastore import _load as load_datastore
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.restore import load_and_verify, roles

@@ -13,7 +13,7 @@ import yaml
 
 from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.common.values import Ref
-from drkit.interfaces.source import UnavailableSource
+from drkit.sources.interfaces.source import UnavailableSource
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.pod_databases import OnlyStandby, probe_server
 from drkit.sources.postgres.restore import pod_steps

@@ -17,10 +17,10 @@ from drkit.common.errors import CannotRestoreHere, PreflightFailed, Verification
 from drkit.common.findings import Finding
 from drkit.common.sandbox.docker_client import LABEL
 from drkit.common.sandbox.supervisor import BUBBLEWRAP, LANDLOCK
-from drkit.downloads.catalog import server_download
-from drkit.downloads.consent import CONSENT_VARIABLE
-from drkit.downloads.store import DIRECTORY_VARIABLE, downloaded_bin_dirs, ensure_download
-from drkit.interfaces.trial_restore import try_restore
+from drkit.sources.downloads.catalog import server_download
+from drkit.sources.downloads.consent import CONSENT_VARIABLE
+from drkit.sources.downloads.store import DIRECTORY_VARIABLE, downloaded_bin_dirs, ensure_download
+from drkit.sources.interfaces.trial_restore import try_restore
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, mongo_server, redis_server, run_sql, sql_server

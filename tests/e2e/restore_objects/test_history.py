@@ -13,7 +13,7 @@ from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.isolation import RehearsalFilter
-from drkit.sources.objects.restore.namespace_copy import CopyFilter
+from drkit.sources.objects.restore.namespace_clone import CloneFilter
 from drkit.sources.objects.restore.rename_namespaces import rename_in_objects
 from drkit.sources.objects.restore.selection import parse_selector, select_objects, spool_objects
 from drkit.sources.objects.restore.verification import verify_objects
@@ -241,7 +241,7 @@ def test_copy_gets_no_snapshot_and_runs_no_finished_job(exported: Exported, new_
     done = next(obj for _, obj in selected if fields.name(obj) == "done")
     del done["status"]["conditions"][:-1]  # as Kubernetes 1.30 recorded it
     names = {"shop": "copy"}
-    with spool_objects(rename_in_objects(CopyFilter(names)(selected), names)) as objects:
+    with spool_objects(rename_in_objects(CloneFilter(names)(selected), names)) as objects:
         apply(new_cluster.api, objects, in_use=True)
     require_finished(new_cluster, "copy")
     assert not new_cluster.objects(SNAPSHOTS.replace("shop", "copy"))

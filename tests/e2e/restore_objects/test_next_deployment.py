@@ -17,12 +17,12 @@ from drkit.common.values import Ref
 from drkit.setup.adoption.real_rebuild import find_failing_workloads
 from drkit.sources.objects.restore import handover_steps
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
+from drkit.sources.objects.restore.cnpg_objects import CreatedCluster
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
 from drkit.sources.objects.restore.steps import ApplyManifests, VerifyObjects
 from drkit.sources.postgres.restore import cnpg_handover
 from drkit.sources.postgres.restore.cnpg_handover import AwaitDatabaseReplicas, RestoreBootstrap
 from drkit.sources.postgres.restore.cnpg_spec import build_replacement
-from drkit.sources.postgres.restore.database_steps import CreatedCluster
 from drkit_lab import packages
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane

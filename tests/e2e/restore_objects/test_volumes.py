@@ -6,11 +6,11 @@ from functools import partial
 
 import pytest
 
-from drkit.sources.k3s.restore import stale_objects
+from drkit.cluster.workloads import claims
+from drkit.sources.objects.restore.adapt_volumes import without_volumes
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.selection import spool_objects
 from drkit.sources.objects.restore.verification import verify_objects
-from drkit.sources.volumes import claims
 from drkit.sources.volumes.claim_access import build_mount_pod
 from tests.support.lab.planes import plane
 from tests.support.waiting import until
@@ -48,7 +48,7 @@ def test_volume_is_recorded_and_replaced_and_its_temporary_pod_is_never_restored
         exported = cluster.export()
 
     with plane() as new, spool_objects(exported.restorable) as objects:
-        replaced = partial(stale_objects.without_volumes, names={"pv"})
+        replaced = partial(without_volumes, names={"pv"})
         apply(new.api, objects, replaced)
         assert not new.objects(claims.VOLUMES)
         assert not new.objects("/api/v1/pods")

@@ -16,8 +16,8 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from drkit.audit.report import format_fix
-from drkit.audit.rules.base import AuditFinding
+from drkit.availability.audit.report import format_fix
+from drkit.availability.audit.rules.base import AuditFinding
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_patches, check_patches
 from drkit.cluster.kube.api import Object, Resource, list_if_served
 from drkit.cluster.kube.object_diff import REMOVED, diff_objects

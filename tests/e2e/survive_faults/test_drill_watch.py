@@ -9,14 +9,14 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from drkit.availability.drill import record
+from drkit.availability.drill.cluster_watcher import SILENCE_SECONDS, ClusterWatcher
+from drkit.availability.drill.record import ClusterEvent, EventDetails, Recorder
 from drkit.cluster import lease
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
 from drkit.common.errors import ClusterBusy
-from drkit.drill import record
-from drkit.drill.cluster_watcher import SILENCE_SECONDS, ClusterWatcher
-from drkit.drill.record import ClusterEvent, EventDetails, Recorder
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
 

@@ -211,7 +211,7 @@ faults: [{fault: cordon, on: {node: worker}, duration: 10s}]
     )
 
     child = runner.start_until_fault("harmless")
-    prober = find_process(child.pid, "drkit.drill.probes")
+    prober = find_process(child.pid, "drkit.availability.drill.probes")
     os.kill(prober, signal.SIGSTOP)
     try:
         # The prober's lag cannot be observed from outside, so wait for a fixed time.

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from drkit.availability.drill.scenario_files import load_suite
 from drkit.config.loader import load_config, update_config
-from drkit.drill.scenario_files import load_suite
 from drkit_lab.short_scenarios import shorten_scenario
 from tests.support.http_sink import sink
 from tests.support.lab.cluster_queries import cluster_status, list_objects, psql

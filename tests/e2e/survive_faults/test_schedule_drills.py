@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from drkit.availability.drill.verdict import INVALID, PASSED
 from drkit.cluster.kube.api import Object
-from drkit.drill.verdict import INVALID, PASSED
-from drkit.sources.k3s.restore.stale_objects import NODES, PODS
+from drkit.cluster.kube.resources import NODES, PODS
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import NAMESPACES, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig

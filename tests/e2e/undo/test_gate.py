@@ -18,17 +18,19 @@ from drkit.cluster.kube.restorable import skip_reason
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.findings import Severity
 from drkit.common.progress import PlainReporter
-from drkit.restore import run, undo_run
-from drkit.restore.undo_run import UndoResult
+from drkit.restore import run
+from drkit.restore.undo import application_steps, gate_steps
+from drkit.restore.undo import run as undo_run
+from drkit.restore.undo.run import UndoResult
 from drkit.service.status.live_cluster import read_live_cluster
-from drkit.sources.objects.gate import admission_policy, application_steps, live_steps
-from drkit.sources.objects.gate.admission_policy import read_gate
-from drkit.sources.objects.gate.model import Gate, GateStage
-from drkit.sources.objects.gate.old_api_servers import find_old_api_servers, remove_api_endpoints
 from drkit.steps.base import StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.request import RestoreRequest
 from drkit.steps.results import StepResult
+from drkit.target.gate import admission_policy
+from drkit.target.gate.admission_policy import read_gate
+from drkit.target.gate.model import Gate, GateStage
+from drkit.target.gate.old_api_servers import find_old_api_servers, remove_api_endpoints
 from tests.support.applications.as_process import create_database
 from tests.support.applications.miniflux import Miniflux
 from tests.support.applications.prometheus import Prometheus
@@ -178,7 +180,7 @@ def kill_after(wiki: LiveWiki, name: str, steps: int) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(PlanExecutor, "_run_once", run_and_die)
-        patch.setattr(live_steps, "_release_after_any_end", lambda *_: None)
+        patch.setattr(gate_steps, "_release_after_any_end", lambda *_: None)
         with pytest.raises(_Killed):
             undo(wiki, name)
 

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from drkit.browse.inspect_points import show_point
+from drkit.backup.browse.inspect_points import show_point
+from drkit.cluster.gitops.pauses import REFRESH_ANNOTATION, Pause, pausing_patch
+from drkit.cluster.gitops.reconcilers import ObjectKey, find_reconcilers, read_reconcilers
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, patch_if_exists
 from drkit.common import process
@@ -15,12 +17,10 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import Interrupted
 from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
+from drkit.restore.gitops import fetch_revisions, live_steps
+from drkit.restore.gitops.report import list_resume_tasks
 from drkit.service.status.assess import assess_status
 from drkit.service.status.gather import gather_facts
-from drkit.sources.objects.gitops import fetch_revisions, live_steps
-from drkit.sources.objects.gitops.pauses import REFRESH_ANNOTATION, Pause, pausing_patch
-from drkit.sources.objects.gitops.reconcilers import ObjectKey, find_reconcilers, read_reconcilers
-from drkit.sources.objects.gitops.report import list_resume_tasks
 from drkit.sources.objects.kind import Manifests
 from tests.support.kube.gitops_objects import (
     COMMITS_SINCE,

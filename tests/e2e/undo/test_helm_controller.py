@@ -20,7 +20,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import KubeRefused
 from drkit.common.progress import PlainReporter
-from drkit.restore import undo_run
+from drkit.restore.undo import run as undo_run
 from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.request import RestoreRequest
 from tests.support.kube.gate_objects import mounts, workload

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from drkit.browse.find_items import find_items
-from drkit.browse.read_backup import format_item, list_files
+from drkit.backup.browse.find_items import find_items
+from drkit.backup.browse.read_backup import format_item, list_files
 from drkit.cluster.kube.api import get_if_exists
 from drkit.common import process
 from drkit.common.errors import Interrupted, NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.common.progress import PlainReporter
-from drkit.restore import undo_run
 from drkit.restore.extract_files import extract
 from drkit.restore.run import preview_restore, restore
-from drkit.restore.undo_run import UndoResult
+from drkit.restore.undo import run as undo_run
+from drkit.restore.undo.run import UndoResult
 from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.request import RestoreRequest
 from tests.support.lab.live_wiki import BOOTSTRAP, CNPG, DEPLOYMENTS, WIKI, LiveWiki, live_wiki

@@ -18,12 +18,12 @@ from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import PlainReporter
-from drkit.restore import undo_run
 from drkit.restore.run import restore
-from drkit.restore.undo_run import UndoResult
-from drkit.sources.objects.gate.admission_policy import read_gate
+from drkit.restore.undo import run as undo_run
+from drkit.restore.undo.run import UndoResult
 from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.request import RestoreRequest
+from drkit.target.gate.admission_policy import read_gate
 from tests.support.kube.gate_objects import workload
 from tests.support.lab.live_wiki import DEPLOYMENTS, VOLUMES, WIKI, LiveWiki, live_wiki
 from tests.support.waiting import until

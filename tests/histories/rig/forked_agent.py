@@ -13,8 +13,8 @@ import sys
 from importlib import import_module
 from types import SimpleNamespace
 
-from drkit.borg_internals import required_names
 from drkit.sources.volumes import agent
+from drkit.vault.borg_internals import required_names
 from tests.support.forked_borg import server
 
 SOCKET = "/run/forked-agent"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from drkit.audit.rules.base import AuditFinding
-from drkit.audit.run import evaluate_snapshot
+from drkit.availability.audit.rules.base import AuditFinding
+from drkit.availability.audit.run import evaluate_snapshot
 from tests.support.audit.cluster_changes import (
     Case,
 )

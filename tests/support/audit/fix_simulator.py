@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from drkit.audit.rules.base import Fix
+from drkit.availability.audit.rules.base import Fix
 from drkit.cluster.image_names import full_image_name
 from tests.support.audit.reference_cluster import PLANS, POLICIES, SampleCluster
 

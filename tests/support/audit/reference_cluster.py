@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from drkit.audit.collect_snapshot import read_balancer_checks
-from drkit.audit.snapshot import AuditSnapshot, CertificateInfo, EtcdUsage, ReplicationLag
+from drkit.availability.audit.collect_snapshot import read_balancer_checks
+from drkit.availability.audit.snapshot import AuditSnapshot, CertificateInfo, EtcdUsage, ReplicationLag
 from drkit.cluster.views.cluster import ClusterView
 from drkit.common.values import Ref
 from tests.support.cluster_views import views_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from drkit.audit.snapshot import CertificateInfo, EtcdUsage, ReplicationLag
+from drkit.availability.audit.snapshot import CertificateInfo, EtcdUsage, ReplicationLag
 from drkit.cluster.declared_patches import CONFLICT, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.kube.object_diff import CHANGED, FieldChange, ObjectChange
 from drkit.common.values import Ref

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cache
 
-from drkit.common.clock import parse_timestamp
-from drkit.drill import record
-from drkit.drill.record import (
+from drkit.availability.drill import record
+from drkit.availability.drill.record import (
     FAILED,
     OK,
     UNKNOWN,
@@ -18,8 +17,16 @@ from drkit.drill.record import (
     ProbeResult,
     RecordEntry,
 )
-from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, Drill, Injection, Probe
-from drkit.drill.verdict import (
+from drkit.availability.drill.resolved_scenario import (
+    NOTHING_LOST,
+    ONE_PRIMARY,
+    PROMOTED,
+    RESCHEDULED,
+    Drill,
+    Injection,
+    Probe,
+)
+from drkit.availability.drill.verdict import (
     BALANCER,
     DETECTION,
     EXCEEDED,
@@ -37,6 +44,7 @@ from drkit.drill.verdict import (
     Verdict,
     WriteSummary,
 )
+from drkit.common.clock import parse_timestamp
 
 RUN = "20261122T024500Z-worker-with-primary-down"
 SCENARIO = "worker-with-primary-down"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass, field
 
+from drkit.availability.drill.faults.base import FaultAssessment
 from drkit.common.errors import NodeUnreachable, PreflightFailed
-from drkit.drill.faults.base import FaultAssessment
 
 
 @dataclass

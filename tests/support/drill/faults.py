@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.drill.faults.revert_watchdog import note_file
+from drkit.availability.drill.faults.revert_watchdog import note_file
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import client, not_none
 

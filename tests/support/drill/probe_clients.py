@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from drkit.drill.probes.client import ProbeClient, TunnelAddresses
-from drkit.drill.probes.network_clients import TcpProbeClient
-from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest, TcpRequest
-from drkit.drill.probes.sql_clients import create_sql_write_client
-from drkit.drill.record import ProbeResult
+from drkit.availability.drill.probes.client import ProbeClient, TunnelAddresses
+from drkit.availability.drill.probes.network_clients import TcpProbeClient
+from drkit.availability.drill.probes.prober_config import ProbeAddress, SqlRequest, TcpRequest
+from drkit.availability.drill.probes.sql_clients import create_sql_write_client
+from drkit.availability.drill.record import ProbeResult
 from tests.support.drill.fake_servers import Target
 
 TLS_NAME = "primary.test"

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from drkit.drill.probes.client import ProbeClient
-from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
-from drkit.drill.record import ProbeResult, Recorder, read_record
-from drkit.drill.resolved_scenario import Probe
+from drkit.availability.drill.probes.client import ProbeClient
+from drkit.availability.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
+from drkit.availability.drill.record import ProbeResult, Recorder, read_record
+from drkit.availability.drill.resolved_scenario import Probe
 
 WAIT_SECONDS = 60.0
 TIMEOUT = 0.3

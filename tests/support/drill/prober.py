@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest
-from drkit.drill.record import ProbeResult, read_record
-from drkit.drill.resolved_scenario import CONTROL, Probe
+from drkit.availability.drill.probes.prober_config import ConfiguredProbe, ControlRequest
+from drkit.availability.drill.record import ProbeResult, read_record
+from drkit.availability.drill.resolved_scenario import CONTROL, Probe
 from tests.support import waiting
 
 until = partial(waiting.until, every=0.05)  # most conditions parse the whole record

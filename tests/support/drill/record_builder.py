@@ -24,10 +24,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
-from drkit.common.clock import parse_timestamp
-from drkit.common.values import Ref
-from drkit.drill import record
-from drkit.drill.record import (
+from drkit.availability.drill import record
+from drkit.availability.drill.record import (
     BeginEntry,
     ClusterEvent,
     EndEntry,
@@ -40,7 +38,7 @@ from drkit.drill.record import (
     SteadyStateCheck,
     record_journal,
 )
-from drkit.drill.resolved_scenario import (
+from drkit.availability.drill.resolved_scenario import (
     API_SERVICE,
     CONTROL_PROBE,
     DNS,
@@ -54,6 +52,8 @@ from drkit.drill.resolved_scenario import (
     Probe,
     RequestPath,
 )
+from drkit.common.clock import parse_timestamp
+from drkit.common.values import Ref
 
 OLD_PRIMARY = "postgres/main-db-1"
 NEW_PRIMARY = "postgres/main-db-2"

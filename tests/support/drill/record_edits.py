@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TypeVar
 
-from drkit.drill.judge.run import judge_record
-from drkit.drill.record import FAILED, OK, FailureKind, ProbeResult, RecordEntry
-from drkit.drill.resolved_scenario import CONTROL, HTTP
-from drkit.drill.verdict import Verdict
+from drkit.availability.drill.judge.run import judge_record
+from drkit.availability.drill.record import FAILED, OK, FailureKind, ProbeResult, RecordEntry
+from drkit.availability.drill.resolved_scenario import CONTROL, HTTP
+from drkit.availability.drill.verdict import Verdict
 from tests.support.drill.record_builder import RecordBuilder
 
 E = TypeVar("E", bound=RecordEntry)

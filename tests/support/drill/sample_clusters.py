@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from drkit.availability.drill.snapshot import ClusterSnapshot
 from drkit.cluster.views.nodes import NodeView
 from drkit.cluster.views.postgres import PoolerView
-from drkit.drill.snapshot import ClusterSnapshot
 from tests.support.cluster_views import make_node, make_pod, make_postgres, make_service
 
 SERVER_ROLES = ("control-plane", "etcd")

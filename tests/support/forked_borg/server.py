@@ -18,7 +18,7 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
-from drkit.borg_internals import guard, required_names
+from drkit.vault.borg_internals import guard, required_names
 from tests.support.namespaces import join_namespace, take_capabilities
 
 _MAX_REQUEST_BYTES = 200_000

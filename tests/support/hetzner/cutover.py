@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from drkit.config.loader import load_config
-from drkit.providers.base import ProvisionedMachine
-from drkit.providers.hetzner.provider import HetznerProvider
-from drkit.restore.fencing import Fence
+from drkit.restore.cutover.fencing import Fence
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, machine_step_id
+from drkit.target.providers.base import ProvisionedMachine
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from drkit.common.errors import DrkitError
-from drkit.providers.naming import original_name
+from drkit.target.providers.naming import original_name
 from drkit_lab.hetzner_api.project_state import BackendServerSpec, Document, ReservedAddresses, SimulatedProject
 from drkit_lab.hetzner_api.storage_box_handlers import create_storage_box
 from drkit_lab.routing_config import HaproxyService

@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from drkit.providers.hetzner.project import ProjectResources
+from drkit.target.providers.hetzner.project import ProjectResources
 
 TOKEN = "a-token-for-tests"
 READ_ONLY_TOKEN = "a-token-that-only-reads"

@@ -24,9 +24,9 @@ from hcloud.zones import Zone, ZoneRecord
 
 from drkit.common.progress import Task
 from drkit.config.sections import Target
-from drkit.providers.base import DesiredResources
-from drkit.providers.hetzner.project import read_project, select_cluster_resources
-from drkit.providers.resource_planner import plan_resources
+from drkit.target.providers.base import DesiredResources
+from drkit.target.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.target.providers.resource_planner import plan_resources
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.partial_topology import as_topology
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from drkit.config.model import Config
-from drkit.providers.base import DesiredResources, ProvisionedMachine
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.base import DesiredResources, ProvisionedMachine
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}}})

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from drkit.providers.base import DesiredResources, DnsRecordSet, ProvisionedMachine
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.base import DesiredResources, DnsRecordSet, ProvisionedMachine
+from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter
 

@@ -11,15 +11,15 @@ from typer.testing import CliRunner, Result
 
 from drkit.cli.main import app
 from drkit.config.loader import load_config
-from drkit.providers.base import ProvisionedMachine
-from drkit.restore.fencing import MovedTraffic
-from drkit.restore.provision import CreateNetwork
+from drkit.restore.cutover.fencing import MovedTraffic
+from drkit.restore.rebuild.provision import CreateNetwork
 from drkit.restore.report import build_report
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry, VaultsEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import StepResult
 from drkit.target.machines import CreatedMachine, NewNode
+from drkit.target.providers.base import ProvisionedMachine
 from tests.support.builders import NOON
 from tests.support.every_kind import create_node
 from tests.support.restore.planning import machine_plan

@@ -22,7 +22,7 @@ from hcloud.server_types import ServerType
 from hcloud.zones import ZoneRecord
 
 from drkit.cluster.kube.api import Object
-from drkit.providers.hetzner.project import SERVICE_UID_LABEL
+from drkit.target.providers.hetzner.project import SERVICE_UID_LABEL
 from drkit_lab.cloudflare_api import CloudflareStandIn
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import add_api_balancer, client

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from drkit.providers import naming
+from drkit.restore.rebuild.node_replacement import OldNode, RebuildSettings
+from drkit.restore.rebuild.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.k3s.file_archive import NodeFile
-from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
-from drkit.sources.k3s.restore.node_replacement import (
-    OldNode,
-    RebuildSettings,
-)
-from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.target.machines import NewNode
+from drkit.target.providers import naming
 
 NETWORK = {
     "id": 7,

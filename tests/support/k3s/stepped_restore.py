@@ -21,14 +21,11 @@ from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.base import Node as Host
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.values import to_document
 from drkit.config.sections import K3sInstallation, SshConfig
-from drkit.interfaces.source import Source
-from drkit.sources.k3s.cluster_topology import TopologySource
-from drkit.sources.k3s.datastore.source import DatastoreSource
-from drkit.sources.k3s.file_archive import read_node_files
-from drkit.sources.k3s.restore import cluster_api, install_k3s
-from drkit.sources.k3s.restore.datastore import (
+from drkit.restore.rebuild import cluster_api, install_k3s
+from drkit.restore.rebuild.datastore import (
     DatastoreArchive,
     restore_etcd,
     restore_postgresql,
@@ -36,21 +33,20 @@ from drkit.sources.k3s.restore.datastore import (
     start_all_components,
     start_api_only,
 )
-from drkit.sources.k3s.restore.node_replacement import (
-    SKIP_FILE_CONTENT,
-    RebuildSettings,
-    find_cluster_token,
-    find_old_node,
-)
-from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
-from drkit.sources.k3s.restore.stale_objects import CleanupRequest
+from drkit.restore.rebuild.node_replacement import SKIP_FILE_CONTENT, RebuildSettings, find_cluster_token, find_old_node
+from drkit.restore.rebuild.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.restore.rebuild.stale_objects import CleanupRequest
+from drkit.sources.interfaces.source import Source
+from drkit.sources.k3s.cluster_topology import TopologySource
+from drkit.sources.k3s.datastore.source import DatastoreSource
+from drkit.sources.k3s.file_archive import read_node_files
 from drkit.sources.k3s.server_files import ServerFilesSource
-from drkit.sources.objects.gate.admission_policy import remove_gate, store_gate, wait_until_enforced
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
-from drkit.sources.objects.gate.model import Gate, GateStage
-from drkit.sources.objects.gate.passes import PodVerdicts
 from drkit.target.admin_api import read_admin_access
+from drkit.target.gate.admission_policy import remove_gate, store_gate, wait_until_enforced
+from drkit.target.gate.model import Gate, GateStage
+from drkit.target.gate.passes import PodVerdicts
 from drkit.target.machines import NewNode
+from drkit.target.ready_nodes import wait_for_nodes
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.k3s.nodes import Node
 from tests.support.streams import read
@@ -250,9 +246,7 @@ class SteppedRestore:
     def ready(self, host: Host) -> None:
         """Wait for all nodes, and set the labels that can only be set through the API."""
         api = self.access(host)
-        cluster_api.wait_for_nodes(
-            api, [replacement.name for replacement in self.replacements.values()], _READY_SECONDS
-        )
+        wait_for_nodes(api, [replacement.name for replacement in self.replacements.values()], _READY_SECONDS)
         for name, node_files in self.files.items():
             cluster_api.set_labels(api, name, node_files.labels)
 

@@ -12,7 +12,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.base import Node
 from drkit.config.model import Config
 from drkit.config.sections import Secret, VaultConfig
-from drkit.interfaces.source import Source
+from drkit.sources.interfaces.source import Source
 from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.sources.objects.source import ManifestsSource
 from drkit.vault.points import catalog

@@ -8,10 +8,10 @@ from typing import Any, cast
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
-from drkit.sources.objects.gate.admission_policy import read_gate
-from drkit.sources.objects.gate.cluster_pods import ClusterPods, workload_of
-from drkit.sources.objects.gate.model import AwaitedData, Gate
-from drkit.sources.objects.gate.passes import PodVerdicts
+from drkit.cluster.workloads.cluster_pods import ClusterPods, workload_of
+from drkit.target.gate.admission_policy import read_gate
+from drkit.target.gate.model import AwaitedData, Gate
+from drkit.target.gate.passes import PodVerdicts
 
 _RBAC = "rbac.authorization.k8s.io"
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from drkit.cluster.kube.api import Object
-from drkit.sources.objects.gitops.reconcilers import (
+from drkit.cluster.gitops.reconcilers import (
     APPLICATION,
     APPLICATION_SET,
     HELM_RELEASE,
@@ -14,6 +13,7 @@ from drkit.sources.objects.gitops.reconcilers import (
     ObjectKey,
     ReconcilerKind,
 )
+from drkit.cluster.kube.api import Object
 
 REPOSITORY = "https://git.invalid/fleet"
 OLD_COMMIT = "a1" * 20

@@ -9,7 +9,7 @@ from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.nodes.base import Node
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.kinds import report_inventory
 from tests.support.kube.gate_objects import ListedObjects
 

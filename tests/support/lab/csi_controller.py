@@ -19,8 +19,9 @@ from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import parse_remote_kubeconfig
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.workloads import claims
 from drkit.common.errors import DrkitError
-from drkit.sources.volumes import claim_access, claims
+from drkit.sources.volumes import claim_access
 from drkit.sources.volumes.steps import SELECTED_NODE
 from drkit_lab.hetzner_api.project_state import SimulatedProject
 from drkit_lab.k3s.standin.agent import PAUSE_IMAGE

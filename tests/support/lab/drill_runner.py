@@ -7,12 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from drkit.availability.drill.cluster_health import HEALTH_VIEWS
+from drkit.availability.drill.pod_spread import read_spread, restore_spread
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.cluster.views.cluster import ClusterView
-from drkit.drill.cluster_health import HEALTH_VIEWS
-from drkit.drill.pod_spread import read_spread, restore_spread
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.site import DRKIT, CommandResult, finish
 from tests.support.waiting import until

@@ -24,7 +24,7 @@ from drkit.cluster.views.pods import PodView
 from drkit.common import process
 from drkit.common.errors import KubeRefused
 from drkit.config.loader import load_config
-from drkit.interfaces.source_discovery import start_discovery
+from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources
 from drkit.vault.points.signing import load_or_create_signer, load_verifier
 from drkit.vault.site import Site, open_site

@@ -13,7 +13,7 @@ from typing import Any
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.config.sections import SshConfig
-from drkit.interfaces.source import Source
+from drkit.sources.interfaces.source import Source
 from tests.support import ROOT
 from tests.support.waiting import until
 

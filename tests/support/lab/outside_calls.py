@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any
 
-from drkit.isolation.machines import DIRECTORY
-from drkit.providers.hetzner.project import read_project
+from drkit.target.isolation.machines import DIRECTORY
+from drkit.target.providers.hetzner.project import read_project
 from drkit_lab.ports import free_port
 from drkit_lab.topology import docker_name
 from tests.support.lab.world import World
@@ -100,7 +100,7 @@ class OutsideCalls:
     def remove_rules(self) -> None:
         """Turn the isolation of a running rehearsal off."""
         for name in self._rehearsal_servers():
-            _run_in(docker_name(self.world.lab["name"], name), "sh", f"{DIRECTORY}/guard", "unload")
+            _run_in(docker_name(self.world.lab["name"], name), "sh", f"{DIRECTORY}/sentry", "unload")
 
     def wait_for_leak(self) -> None:
         """Wait until every kind of call has arrived from the running rehearsal."""

@@ -13,7 +13,7 @@ import pytest
 
 from drkit.cli.main import main
 from drkit.cluster.kube.client import HttpApi
-from drkit.restore.live_changes import LiveData
+from drkit.restore.undo.live_changes import LiveData
 from drkit.steps.base import StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.results import StepResult

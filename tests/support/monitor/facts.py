@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+from drkit.backup.verify.recoverability import assess_recoverability
 from drkit.config.model import Config
 from drkit.service.status.facts import PointFacts, StatusFacts, VaultFacts
 from drkit.service.status.model import (
@@ -14,7 +15,6 @@ from drkit.service.status.model import (
 )
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.model import Point
-from drkit.verify.recoverability import assess_recoverability
 from tests.support.builders import NOON, point
 
 HOUR = timedelta(hours=1)

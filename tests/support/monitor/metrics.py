@@ -6,13 +6,13 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from drkit.backup.recovery_key.check import RecoveryKeyFacts
 from drkit.common.clock import parse_timestamp
 from drkit.common.findings import Finding
-from drkit.interfaces.continuous_archive import ContinuousStatus
-from drkit.recovery.check import RecoveryFacts
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import DrillFacts, JobFacts, RestoreFacts
 from drkit.service.status.model import ClusterStatus
+from drkit.sources.interfaces.continuous_archive import ContinuousStatus
 from tests.support.builders import NOON, failed, point, source
 from tests.support.drill.example import passed
 from tests.support.monitor.facts import HOUR, make_facts
@@ -53,7 +53,7 @@ def sample_status(**overrides: Any) -> ClusterStatus:
         "restores": restores,
         "full_restores": restores,
         "drills": (DrillFacts.of(passed()),),
-        "recovery": RecoveryFacts(findings=(Finding(subject="recovery-key", message="no key", hint="drkit init"),)),
+        "recovery": RecoveryKeyFacts(findings=(Finding(subject="recovery-key", message="no key", hint="drkit init"),)),
         "continuous": (ContinuousStatus(source="database/billing", lag_seconds=31),),
     }
     return assess_status(make_facts(*points, **{**fields, **overrides}))

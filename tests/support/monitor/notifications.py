@@ -8,7 +8,7 @@ from typing import Any
 from drkit.service.monitor.job_events import JobChange, JobEvent, JobHealth, JobOutcome
 from tests.support.builders import NOON
 
-OUTCOMES = {JobChange.SUCCESS: JobOutcome.DONE, JobChange.RECOVERY: JobOutcome.DONE, JobChange.MISSED: None}
+OUTCOMES = {JobChange.SUCCESS: JobOutcome.DONE, JobChange.RESOLVED: JobOutcome.DONE, JobChange.MISSED: None}
 
 
 class Clock:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from drkit.config.sections import PodDatabase
-from drkit.interfaces.source import Source
+from drkit.sources.interfaces.source import Source
 from drkit.sources.postgres.pod_databases import pod_sources
 from drkit.sources.postgres.restore.database_plan import DatabaseRestorer
 from drkit.steps.base import sort_steps

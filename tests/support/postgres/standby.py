@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from drkit.availability.drill.probes.database import DATABASE
 from drkit.cluster.sql.connection import Dsn, libpq_environment
 from drkit.common import process
-from drkit.drill.probes.database import DATABASE
 from drkit.sources.postgres.client.programs import wait_until_ready
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres, unprivileged_user

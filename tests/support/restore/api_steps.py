@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from drkit.cluster.kube.api import Object
-from drkit.sources.objects.gate.rebuild_steps import CloseGate, OpenGate
 from drkit.sources.objects.restore.steps import ApplyManifests, VerifyObjects
+from drkit.target.gate.rebuild_steps import CloseGate, OpenGate
 from drkit.vault.points.descriptor import OK, SourceEntry
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from tests.support.kube.api_server import LIST_VERBS, MemoryApi, memory_api
 from tests.support.restore.cnpg_objects import OWNER, cluster, make_object, secret
 

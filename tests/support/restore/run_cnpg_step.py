@@ -16,9 +16,9 @@ from typing import Any
 from drkit.cluster.kube.api import list_items
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.kube.resources import SECRETS
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore import owners
 from drkit.sources.postgres.restore import cnpg_recreate, load_and_verify, target_database
 from drkit.sources.postgres.restore import roles as restore_roles

@@ -14,13 +14,13 @@ from pathlib import Path
 
 from drkit.config.loader import load_config
 from drkit.config.model import Config
-from drkit.restore import provision
-from drkit.restore.fencing import Fence
-from drkit.restore.move_balancers import MoveBalancer
-from drkit.restore.site_health import CheckHealth
-from drkit.restore.update_dns import UpdateDns
-from drkit.sources.k3s.restore.node_setups import MachineStep
-from drkit.sources.k3s.restore.node_steps import MarkMachine
+from drkit.restore.cutover.fencing import Fence
+from drkit.restore.cutover.move_balancers import MoveBalancer
+from drkit.restore.cutover.site_health import CheckHealth
+from drkit.restore.cutover.update_dns import UpdateDns
+from drkit.restore.rebuild import provision
+from drkit.restore.rebuild.node_setups import MachineStep
+from drkit.restore.rebuild.node_steps import MarkMachine
 from drkit.steps.base import RestorePlan, StepCall, StepCategory
 from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.node_access import shell

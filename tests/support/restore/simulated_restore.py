@@ -7,17 +7,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from drkit.config.model import Config
-from drkit.providers.base import DesiredMachine, DesiredResources, ProvisionedMachine
-from drkit.restore.provision import build_new_node
+from drkit.restore.rebuild.node_replacement import RebuildSettings
+from drkit.restore.rebuild.node_setups import WriteNodeFiles, find_predecessor, pair_nodes
+from drkit.restore.rebuild.provision import build_new_node
+from drkit.restore.rebuild.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.k3s.file_archive import NodeFile
-from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
-from drkit.sources.k3s.restore.node_replacement import RebuildSettings
-from drkit.sources.k3s.restore.node_setups import WriteNodeFiles, find_predecessor, pair_nodes
-from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.infrastructure import resources_for_plan
 from drkit.target.machines import CreatedMachine, TargetMachines, machine_step_id
+from drkit.target.providers.base import DesiredMachine, DesiredResources, ProvisionedMachine
 from tests.support.builders import source
 from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import BackupContents, plan_restore

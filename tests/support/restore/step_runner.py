@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Self
 from drkit.common.progress import PlainReporter
 from drkit.common.state_files import Journal
 from drkit.config.model import Config
-from drkit.providers.base import ProvisionedMachine
 from drkit.restore.attempt import start_attempt
 from drkit.restore.open_backups import Backups
 from drkit.restore.report import RestoreReport
@@ -26,6 +25,7 @@ from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_su
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, machine_step_id
+from drkit.target.providers.base import ProvisionedMachine
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry

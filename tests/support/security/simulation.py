@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from drkit.backup.create_point import BackupOutcome
+from drkit.backup.prune.run import drop_point
 from drkit.common.errors import SourceFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.config.model import Config
-from drkit.prune.run import drop_point
 from drkit.vault.points import catalog
 from drkit.vault.points.signing import load_verifier
 from tests.support.builders import NOON

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from drkit.target.machines import ip_family
-from drkit.traffic.zones import SystemResolver
+from drkit.target.traffic.zones import SystemResolver
 
 PROXY = "198.51.100.80"
 """What users get for a proxied record."""

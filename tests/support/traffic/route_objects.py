@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from drkit.cluster.kube.api import Object
-from drkit.traffic.routes import HostRoute, find_routes
+from drkit.target.traffic.routes import HostRoute, find_routes
 
 GATEWAY_API = "gateway.networking.k8s.io/v1"
 TRAEFIK_API = "traefik.io/v1alpha1"

@@ -4,17 +4,17 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from drkit.accept.loss import accept_losses
+from drkit.backup.accept.loss import accept_losses
 from drkit.backup.create_point import BackupOutcome, create_point
+from drkit.backup.prune.run import prune
+from drkit.backup.verify.archives import VerifyRun
 from drkit.common.clock import Clock, SystemClock
 from drkit.common.progress import PlainReporter
 from drkit.config.model import Config
-from drkit.interfaces.source import Source
-from drkit.prune.run import prune
+from drkit.sources.interfaces.source import Source
 from drkit.vault.base import Vault
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
-from drkit.verify.archives import VerifyRun
 
 
 def site_of(config: Config, vaults: Mapping[str, Vault]) -> Site:

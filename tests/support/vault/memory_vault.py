@@ -17,7 +17,7 @@ from functools import cached_property
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.config.sections import VaultSsh
-from drkit.interfaces.source import Source
+from drkit.sources.interfaces.source import Source
 from drkit.sources.kinds import kind_of
 from drkit.vault.base import Archive, ArchiveInput, StoredArchive, StoredFiles, VaultReader
 from drkit.vault.borg import BorgVault

@@ -5,7 +5,7 @@ from typing import Any
 
 from drkit.common.progress import PlainReporter
 from drkit.config.model import Config
-from drkit.interfaces.source_kind import VerifyCall
+from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.kinds import kind_of
 from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry

@@ -7,10 +7,10 @@ from datetime import timedelta
 import pytest
 
 from drkit.api import DrillResult, NotMeasured
+from drkit.availability.drill.judge.run import judge_record
+from drkit.availability.drill.report.suite import SuiteResult
+from drkit.availability.drill.resolved_scenario import HTTP, KUBE_API, NOTHING_LOST, SQL_WRITE
 from drkit.common.values import to_document
-from drkit.drill.judge.run import judge_record
-from drkit.drill.report.suite import SuiteResult
-from drkit.drill.resolved_scenario import HTTP, KUBE_API, NOTHING_LOST, SQL_WRITE
 from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, RecordBuilder
 
 

@@ -1,1 +1,1 @@
-"""Unit tests for the backup package."""
+"""Unit tests of ``drkit.backup``."""

@@ -16,7 +16,7 @@ from drkit.backup.source_history import (
     summarize_events,
 )
 from drkit.common.findings import Finding, Severity
-from drkit.interfaces.finding_log import FindingLog
+from drkit.sources.interfaces.finding_log import FindingLog
 from tests.support.builders import NOON, failed, point, source
 
 NAME = "database/billing"

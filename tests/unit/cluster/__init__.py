@@ -1,1 +1,1 @@
-"""Unit tests for the cluster package."""
+"""Unit tests of ``drkit.cluster``."""

@@ -13,7 +13,7 @@ from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 from drkit.sources.kinds import find_kind
-from drkit.sources.volumes.claims import describe_claims, find_released_volumes
+from drkit.sources.volumes.uncovered import describe_claims, find_released_volumes
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
 from tests.support.kube.cnpg_instances import MAIN, FakePsql, cluster, pod

@@ -12,8 +12,8 @@ import pytest
 import yaml
 from pydantic import TypeAdapter
 
-from drkit.audit.collect_snapshot import with_patches
-from drkit.audit.snapshot import PATCHES
+from drkit.availability.audit.collect_snapshot import with_patches
+from drkit.availability.audit.snapshot import PATCHES
 from drkit.cluster.declared_patches import (
     APPLIED,
     CONFLICT,

@@ -1,1 +1,1 @@
-"""Unit tests for the common package."""
+"""Unit tests of ``drkit.common``."""

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.errors import DrkitError
-from drkit.providers import first_boot
+from drkit.target.providers import first_boot
 from drkit_lab import routing_config
 from drkit_lab.hetzner_api.container_backend import parse_host_key
 

@@ -1,1 +1,1 @@
-"""Unit tests for the restore package."""
+"""Unit tests of ``drkit.restore``."""

@@ -15,8 +15,8 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.values import from_document, to_document
 from drkit.config.health_section import HealthUrl
 from drkit.config.patch_section import ObjectPatch
-from drkit.restore.provision import CreateMachine
-from drkit.sources.k3s.restore.node_steps import RestoreDatastore
+from drkit.restore.rebuild.node_steps import RestoreDatastore
+from drkit.restore.rebuild.provision import CreateMachine
 from drkit.sources.postgres.restore.database_steps import CreateRoles, DatabaseStep
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestorePlan, Step, sort_steps

@@ -30,7 +30,6 @@ from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_plan
 from drkit.restore.prepare import plan_restore
 from drkit.sources.commands.dump_step import LoadedDump
-from drkit.sources.objects.gate.rebuild_steps import CloseGate
 from drkit.sources.postgres.restore import database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
 from drkit.sources.postgres.restore.target_database import match_database
@@ -40,6 +39,7 @@ from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summaries
+from drkit.target.gate.rebuild_steps import CloseGate
 from drkit.vault.base import VaultReader
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog
@@ -309,11 +309,11 @@ def test_concurrent_extraction_into_one_directory_is_refused(tmp_path: Path, mon
         )
 
     def write_concurrently(*_: object) -> None:
-        monkeypatch.setattr("drkit.interfaces.extraction.stream_archive", lambda *_: None)
+        monkeypatch.setattr("drkit.sources.interfaces.extraction.stream_archive", lambda *_: None)
         with pytest.raises(TargetNotEmpty, match="is being written to by process"):
             write()
 
-    monkeypatch.setattr("drkit.interfaces.extraction.stream_archive", write_concurrently)
+    monkeypatch.setattr("drkit.sources.interfaces.extraction.stream_archive", write_concurrently)
     assert [path.exists() for path in write()] == [True]
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.restore import old_cluster
+from drkit.restore.cutover import old_cluster
 
 IPV4 = """Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT
 eth0 00000000 01011FAC 0003 0 0 0 00000000 0 0 0

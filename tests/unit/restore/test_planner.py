@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.restore.provision import CreateMachine
+from drkit.restore.cutover.update_dns import UpdateDns
+from drkit.restore.rebuild.node_setups import WriteNodeFiles
+from drkit.restore.rebuild.node_steps import InstallK3s
+from drkit.restore.rebuild.provision import CreateMachine
 from drkit.restore.request_checks import check_request
-from drkit.restore.update_dns import UpdateDns
-from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
-from drkit.sources.k3s.restore.node_steps import InstallK3s
 from drkit.sources.postgres.restore.database_steps import CreateRoles, planned_loads
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestorePlan

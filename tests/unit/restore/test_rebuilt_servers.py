@@ -4,11 +4,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from drkit.providers.base import ProvisionedMachine
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.restore_journal import PlanEntry, StatusEntry, open_journal
 from drkit.steps.restore_summaries import RunStatus
 from drkit.target.machines import CreatedMachine, NewNode, TargetMachines
+from drkit.target.providers.base import ProvisionedMachine
 from tests.support.restore.step_runner import RESTORE_ID, StepRunner, make_config, make_plan
 
 

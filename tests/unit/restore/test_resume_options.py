@@ -12,7 +12,7 @@ from drkit.common.errors import TargetNotEmpty
 from drkit.common.progress import PlainReporter
 from drkit.restore import run
 from drkit.restore.attempt import Attempt
-from drkit.restore.fencing import Fence
+from drkit.restore.cutover.fencing import Fence
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import journal_paths

@@ -11,7 +11,14 @@ import pytest
 from drkit.cluster.nodes.inventory import LocalNode, connect_machine
 from drkit.cluster.views.nodes import NodeView
 from drkit.config.sections import ClusterConfig, Server, SshConfig, Target
-from drkit.providers.base import (
+from drkit.restore.cutover import old_cluster
+from drkit.restore.cutover.move_balancers import unhealthy_targets
+from drkit.restore.rebuild import provision
+from drkit.restore.rebuild.provision import build_new_node
+from drkit.steps.restore_journal import StatusEntry, read_history
+from drkit.steps.restore_summaries import RunStatus
+from drkit.target.machines import CreatedMachine, NewNode, assign_old_nodes, read_public_key, target_ssh_settings
+from drkit.target.providers.base import (
     HEALTHY,
     UNHEALTHY,
     DesiredLoadBalancer,
@@ -19,12 +26,6 @@ from drkit.providers.base import (
     ProvisionedMachine,
     TargetHealth,
 )
-from drkit.restore import old_cluster, provision
-from drkit.restore.move_balancers import unhealthy_targets
-from drkit.restore.provision import build_new_node
-from drkit.steps.restore_journal import StatusEntry, read_history
-from drkit.steps.restore_summaries import RunStatus
-from drkit.target.machines import CreatedMachine, NewNode, assign_old_nodes, read_public_key, target_ssh_settings
 from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import make_plan, write_journal
 

@@ -6,22 +6,22 @@ import json
 
 import pytest
 
-from drkit.audit.harden import HardenReport
+from drkit.availability.audit.harden import HardenReport
+from drkit.availability.drill.report.suite import SkippedScenario, SuiteResult
+from drkit.backup.browse.inspect_points import PublicDescriptor
+from drkit.backup.copies.run import CopyReport, CopyResult
+from drkit.backup.prune.run import PruneReport, PruneResult
 from drkit.backup.run import BackupReport
-from drkit.browse.inspect_points import PublicDescriptor
+from drkit.backup.verify.run import VerifyReport
 from drkit.cli.common import error_as_json
 from drkit.cluster.declared_patches import PatchResult
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import to_document
-from drkit.copy.run import CopyReport, CopyResult
-from drkit.drill.report.suite import SkippedScenario, SuiteResult
-from drkit.prune.run import PruneReport, PruneResult
 from drkit.restore.rehearsals import StoppedRehearsals
 from drkit.service.command_output import MAX_SUMMARY_LENGTH, CommandOutput, parse_output, summarize_run
 from drkit.setup.checks.run import CheckReport
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.verify.run import VerifyReport
 from tests.support.builders import NOON, failed
 from tests.support.drill import example
 

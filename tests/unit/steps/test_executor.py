@@ -30,10 +30,10 @@ from drkit.common.progress import PlainReporter
 from drkit.common.retries import Backoff
 from drkit.common.state_files import Journal
 from drkit.common.values import Ref, from_document, to_document
-from drkit.providers.base import ProvisionedMachine
+from drkit.restore.cutover.update_dns import UpdatedDns
 from drkit.restore.report import RestoreReport, find_critical_path
-from drkit.restore.update_dns import UpdatedDns
-from drkit.sources.postgres.restore.database_steps import CreatedCluster, LoadDatabase, LoadedDatabase
+from drkit.sources.objects.restore.cnpg_objects import CreatedCluster
+from drkit.sources.postgres.restore.database_steps import LoadDatabase, LoadedDatabase
 from drkit.steps import executor
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, sort_steps
 from drkit.steps.executor import ready_steps
@@ -42,6 +42,7 @@ from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.results import OldDnsRecord, StepResult
 from drkit.steps.target_lock import running_restores
 from drkit.target.machines import CreatedMachine, NewNode
+from drkit.target.providers.base import ProvisionedMachine
 from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan, write_journal
 
 Run = Callable[[StepCall], StepResult | None]

@@ -1,1 +1,1 @@
-"""Unit tests for the vault package."""
+"""Unit tests of ``drkit.vault``."""

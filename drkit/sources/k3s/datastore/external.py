@@ -33,7 +33,7 @@ from drkit.cluster.sql.connection import Dsn, parse_dsn
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.process import tail
 from drkit.common.streams import FilteredStream, background_stream, memory_file
-from drkit.interfaces.source import AnnotatedStream, SourceStream
+from drkit.sources.interfaces.source import AnnotatedStream, SourceStream
 from drkit.sources.k3s.datastore.embedded import UNKNOWN_SIZE, copy_etcd_snapshot
 from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.dsn_databases import DatabaseSource

@@ -21,7 +21,7 @@ from drkit.cluster.nodes.datastore_type import K3sServerInspection, detect_datas
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import poll
-from drkit.interfaces.source import AnnotatedStream, SourceStream
+from drkit.sources.interfaces.source import AnnotatedStream, SourceStream
 from drkit.sources.k3s.datastore.bbolt import DatabaseInput
 from drkit.sources.k3s.datastore.embedded import (
     EtcdUnhealthy,

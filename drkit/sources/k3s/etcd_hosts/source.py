@@ -21,7 +21,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.common import process, safe_yaml
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import PipeReader, Write, filter_output
-from drkit.interfaces.source import SourceStream
+from drkit.sources.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive
 from drkit.sources.k3s.details import EtcdMachineDetails
 from drkit.sources.k3s.etcd_hosts.settings import variable_name

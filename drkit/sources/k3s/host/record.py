@@ -17,7 +17,7 @@ from drkit.cluster.topology import RecordedExport, RecordedHost, RecordedListene
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
 from drkit.config.sections import SshConfig
-from drkit.providers.base import SSH_PORT
+from drkit.target.providers.base import SSH_PORT
 
 ENABLED_UNITS_SCRIPT = """
 for link in /etc/systemd/system/*.wants/*.service /etc/systemd/system/*.wants/*.timer; do

@@ -28,8 +28,8 @@ from drkit.cluster.kube import fields
 from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.redaction import register_secret
+from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.k3s.file_archive import NodeFile
-from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 
 API_URL = "https://api.tailscale.com/api/v2"
 INTERFACE = "tailscale0"

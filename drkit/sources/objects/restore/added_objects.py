@@ -16,10 +16,10 @@ from typing import Final
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource, is_drkit_object
+from drkit.cluster.kube.resources import TypedObject
+from drkit.cluster.workloads.pod_specs import selects
 from drkit.common.values import Ref
-from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.restore.cluster_managed import K3sComponents, helm_release, managed_reason
-from drkit.sources.objects.restore.workloads import selects
 
 _WITHOUT_DATA: Final = {
     "": {

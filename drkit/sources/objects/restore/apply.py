@@ -21,11 +21,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from drkit.cluster.kube.api import KubeApi, Object
+from drkit.cluster.kube.resources import CLUSTERS
+from drkit.cluster.workloads.cluster_pods import backend_services
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.waiting import poll_with_backoff
-from drkit.sources.k3s.restore.stale_objects import CLUSTERS
-from drkit.sources.objects.apply_order import ApplyPhase, backend_services, can_be_operator
+from drkit.sources.objects.apply_order import ApplyPhase, can_be_operator
 from drkit.sources.objects.restore import owners, readiness, workarounds
 from drkit.sources.objects.restore.apply_object import (
     ApplyAction,

@@ -21,17 +21,17 @@ from enum import Enum
 from http import HTTPStatus
 from typing import Final
 
+from drkit.cluster.gitops.pauses import with_live_pause
 from drkit.cluster.kube import api_errors, fields, restorable
 from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists, list_if_served
 from drkit.cluster.kube.object_diff import replacing_patch
 from drkit.cluster.kube.restorable import desired_state, strip_generated_fields
+from drkit.cluster.workloads.pod_specs import NamespacedName
 from drkit.common.errors import KubeRefused
 from drkit.common.waiting import poll
-from drkit.sources.objects.gitops.pauses import with_live_pause
 from drkit.sources.objects.restore.cluster_managed import K3sComponents, managed_reason
 from drkit.sources.objects.restore.selection import ObjectEntry
 from drkit.sources.objects.restore.workarounds import without_refused_fields
-from drkit.sources.objects.restore.workloads import NamespacedName
 
 Digest = bytes
 

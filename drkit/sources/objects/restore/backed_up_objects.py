@@ -12,31 +12,25 @@ from collections.abc import Callable, Iterator, Mapping
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.resources import CLUSTERS, TypedObject
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.objects import partial_manifests, read_export
-from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.gitops.recreated import pause_recreated
-from drkit.sources.objects.helm_charts import ChartVersions
-from drkit.sources.objects.refill.adapt import select_for_refill
+from drkit.sources.objects.restore.adapt_to_refill import select_for_refill
+from drkit.sources.objects.restore.adapt_volumes import move_static_volume, without_volumes
 from drkit.sources.objects.restore.apply import Transform
-from drkit.sources.objects.restore.delay_start import IsolatedCopy
+from drkit.sources.objects.restore.chart_versions import ChartVersions
+from drkit.sources.objects.restore.create_paused import pause_recreated
+from drkit.sources.objects.restore.delay_start import IsolatedClone
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
-from drkit.sources.objects.restore.namespace_copy import CopyFilter
+from drkit.sources.objects.restore.namespace_clone import CloneFilter
 from drkit.sources.objects.restore.rename_namespaces import find_mentions, rename_in_objects
-from drkit.sources.objects.restore.selection import (
-    MANIFESTS_SOURCE,
-    SpooledObjects,
-    parse_selector,
-    select_objects,
-    spool_objects,
-)
-from drkit.sources.volumes.storage_moves import storage_moves
+from drkit.sources.objects.restore.selection import SpooledObjects, parse_selector, select_objects, spool_objects
+from drkit.sources.objects.restore.storage_moves import storage_moves
 from drkit.steps.base import RestoreContext
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.admin_api import AdminApi
-from drkit.target.live_objects import MissingFromBackup
+from drkit.target.live_objects import MANIFESTS_SOURCE, MissingFromBackup
 from drkit.target.machines import TargetMachines
 from drkit.target.readdressing import ReaddressingStep
 from drkit.vault.base import Vault
@@ -105,9 +99,9 @@ class BackedUpObjects:
         self._selectors = tuple(map(parse_selector, object_selectors(context.request)))
         self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
         """A map from old to new namespace names."""
-        self._is_copy = bool(self.namespaces) and not context.plan.mode.is_rebuild
-        self.copy_filter = CopyFilter(self.namespaces)
-        """Knows what a copy beside its original does not get. Valid after ``load``."""
+        self._is_clone = bool(self.namespaces) and not context.plan.mode.is_rebuild
+        self.clone_filter = CloneFilter(self.namespaces)
+        """Knows what a clone beside its original does not get. Valid after ``load``."""
         self.chart_versions = ChartVersions()
         """Valid after ``load``."""
 
@@ -147,14 +141,14 @@ class BackedUpObjects:
         Raises:
             MissingFromBackup: the selected objects do not include it.
         """
-        for obj in self.of_kinds(stale_objects.CLUSTERS):
+        for obj in self.of_kinds(CLUSTERS):
             if fields.namespaced_name(obj) == cluster:
                 return obj
 
         raise MissingFromBackup(
             f"the manifests have no Cluster {cluster}, so it cannot be recreated",
             "choose a recovery point whose manifests include it, or name each of its databases with --give-up",
-            selector=f"{MANIFESTS_SOURCE}/{cluster.namespace}/clusters.{stale_objects.CLUSTERS.group}/{cluster.name}",
+            selector=f"{MANIFESTS_SOURCE}/{cluster.namespace}/clusters.{CLUSTERS.group}/{cluster.name}",
         )
 
     def rehearsal_filter(self) -> RehearsalFilter:
@@ -191,10 +185,10 @@ class BackedUpObjects:
 
         if self._selectors:
             objects = self._select(objects)
-        if self._is_copy:
+        if self._is_clone:
             backup_secrets = find_backup_secrets(obj for _, obj in self._read_drkit_candidates())
-            self.copy_filter = CopyFilter(self.namespaces, backup_secrets)
-            objects = self.copy_filter(objects)
+            self.clone_filter = CloneFilter(self.namespaces, backup_secrets)
+            objects = self.clone_filter(objects)
         if self.namespaces:
             objects = rename_in_objects(objects, self.namespaces)
 
@@ -240,7 +234,7 @@ def _target_filter(context: RestoreContext) -> Transform:
     def move_to_new_nodes(obj: Object) -> Object:
         if context.plan.mode.is_rebuild and successors:
             obj = ReaddressingStep.of(context).move_pod_network(context, obj)
-        return stale_objects.move_static_volume(obj, successors=successors)
+        return move_static_volume(obj, successors=successors)
 
     if context.policies.isolates_workloads:
         isolate = context.shared(BackedUpObjects).rehearsal_filter()
@@ -248,9 +242,9 @@ def _target_filter(context: RestoreContext) -> Transform:
 
     def admit(obj: Object) -> Object | None:
         adapted = pause_recreated(move_to_new_nodes(obj), context)
-        for isolated in context.results_of(IsolatedCopy):
+        for isolated in context.results_of(IsolatedClone):
             adapted = isolated.delay_start(adapted)
 
-        return stale_objects.without_volumes(adapted, context.plan.pending.replaced_volumes)
+        return without_volumes(adapted, context.plan.pending.replaced_volumes)
 
     return admit

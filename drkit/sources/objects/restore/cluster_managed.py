@@ -16,6 +16,7 @@ from typing import Any, Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.restorable import is_packaged_chart
+from drkit.cluster.workloads.helm_charts import NamespacedName, chart_release
 
 _K3S_GROUPS: Final = frozenset({"k3s.cattle.io", "helm.cattle.io"})
 _DEFINITIONS: Final = ("apiextensions.k8s.io", "customresourcedefinitions")
@@ -32,8 +33,6 @@ _SYSTEM_MANAGERS: Final = (
 
 _HELM_RELEASE_TYPE: Final = "helm.sh/release.v1"
 """The type of the Secrets in which Helm stores a release."""
-
-NamespacedName = tuple[str, str]
 
 
 @dataclass(frozen=True)
@@ -167,9 +166,3 @@ def _annotated_name(annotations: Mapping[str, Any], prefix: str) -> NamespacedNa
     namespace = str(annotations.get(f"{prefix}-namespace") or "")
     name = str(annotations.get(f"{prefix}-name") or "")
     return namespace, name
-
-
-def chart_release(chart: Object) -> NamespacedName:
-    """Return the namespace and the name of the release that a HelmChart installs."""
-    namespace = fields.text(chart, "spec", "targetNamespace") or fields.namespace(chart)
-    return namespace, fields.name(chart)

@@ -16,9 +16,10 @@ from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.delete_added import DeletedObjects
 from drkit.sources.objects.restore.refused_objects import attempted_changes, refusal_lookup
 from drkit.sources.objects.restore.running_cluster import revertible_fields
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
+from drkit.sources.objects.restore.selection import ObjectEntry
 from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
+from drkit.target.live_objects import MANIFESTS_SOURCE
 
 _MAX_LISTED_FIELDS = 5
 _KEY_IN_PATH = re.compile(r'\["(?P<quoted>[^"]+)"\]|\[[^\]]*\]|(?P<plain>[\w-]+)')

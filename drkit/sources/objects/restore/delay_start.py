@@ -1,4 +1,4 @@
-"""Keeping the containers of an isolated copy from starting before its network policy applies to them.
+"""Keeping the containers of an isolated clone from starting before its network policy applies to them.
 
 The policy controller of k3s learns a pod's address from its status, which the kubelet reports only after it has started
 a container. Until then all packets pass, and a connection from that moment stays open (Kubernetes, "Network Policies",
@@ -14,7 +14,7 @@ from typing import Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.pause_pods import build_pause_container
-from drkit.sources.objects.restore.workloads import pod_spec
+from drkit.cluster.workloads.pod_specs import pod_spec
 from drkit.steps.results import StepResult
 
 DELAY_SECONDS: Final = 10
@@ -29,7 +29,7 @@ _SIDECAR: Final[Object] = {
 }
 
 
-class IsolatedCopy(StepResult):
+class IsolatedClone(StepResult):
     """The namespaces whose policy is proved, and the image with which their test pods have run."""
 
     unmasked = ("namespaces", "pause_image")
@@ -50,7 +50,7 @@ class IsolatedCopy(StepResult):
         delayed = copy.deepcopy(obj)
         pod = pod_spec(delayed)
 
-        # The original may itself be a copy.
+        # The original may itself be a clone.
         own = [
             item for item in fields.items(pod, "initContainers") if item["name"] not in {first["name"], second["name"]}
         ]

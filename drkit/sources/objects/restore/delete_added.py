@@ -11,27 +11,26 @@ from collections.abc import Iterator
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_if_served
+from drkit.cluster.kube.resources import TypedObject
 from drkit.cluster.kube.restorable import SKIPPED_KINDS, SkipRule
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.errors import KubeRefused
 from drkit.common.values import Ref
-from drkit.interfaces.saved_state import SavedState
-from drkit.sources.objects.apply_order import TypedObject
+from drkit.sources.interfaces.saved_state import SavedState
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import exportable_kinds
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
-from drkit.sources.objects.gate.required_pods import find_api_backends
 from drkit.sources.objects.partial_manifests import has_failed
 from drkit.sources.objects.restore.added_objects import AddedObject, find_added
 from drkit.sources.objects.restore.apply_object import with_type_meta
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.cluster_managed import helm_release
 from drkit.sources.objects.restore.running_cluster import find_saved_uids
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.live_objects import LiveObjects, wait_for_deletions
+from drkit.target.gate.required_pods import find_api_backends
+from drkit.target.live_objects import MANIFESTS_SOURCE, LiveObjects, wait_for_deletions
 
 _log = logging.getLogger(__name__)
 

@@ -11,18 +11,19 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, get_if_exists
+from drkit.cluster.workloads.cluster_pods import PODS
+from drkit.cluster.workloads.pod_specs import REPLICATED_KINDS
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
-from drkit.sources.objects.gate.cluster_pods import PODS
 from drkit.sources.objects.ready_pods import count_ready
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.field_managers import return_fields
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
-from drkit.sources.objects.restore.workloads import REPLICATED_KINDS
+from drkit.sources.objects.restore.selection import ObjectEntry, SpooledObjects
 from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.live_objects import MANIFESTS_SOURCE
 
 _REPLICAS_SECONDS: Final = 60.0
 _MAX_LISTED: Final = 20

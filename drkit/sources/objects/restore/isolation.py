@@ -1,4 +1,4 @@
-"""The objects that a rehearsal changes or leaves out, although its network is isolated (``drkit/isolation/``).
+"""The objects that a rehearsal changes or leaves out, although its network is isolated (``drkit/target/isolation/``).
 
 The user may allow a destination that the live cluster also uses for its backups or its storage. Therefore:
 
@@ -25,11 +25,11 @@ from drkit.cluster.kube.api import (
     list_with_kind,
     patch_if_exists,
 )
+from drkit.cluster.kube.resources import SECRETS, VOLUMES, WORKLOADS, describe_object, path_of
 from drkit.cluster.kube.restorable import unbind_claim
 from drkit.cluster.views.base import api_resource
+from drkit.cluster.workloads.pod_specs import NamespacedName
 from drkit.common.errors import KubeRefused
-from drkit.sources.k3s.restore.stale_objects import SECRETS, VOLUMES, WORKLOADS, describe_object, path_of
-from drkit.sources.objects.restore.workloads import NamespacedName
 
 _CNPG_GROUP: Final = "postgresql.cnpg.io"
 _CNPG_OUTWARD_KINDS: Final = ("ScheduledBackup", "Backup", "Subscription")

@@ -17,8 +17,8 @@ from collections.abc import Mapping
 from drkit.cluster.kube import fields, restorable
 from drkit.common.errors import NoSuchPoint, VerificationFailed
 from drkit.common.yaml_writer import dump_yaml
-from drkit.interfaces.extraction import ExtractCall
-from drkit.interfaces.restorer import Contents, DescriptorReader, Restorer
+from drkit.sources.interfaces.extraction import ExtractCall
+from drkit.sources.interfaces.restorer import Contents, DescriptorReader, Restorer
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import manifest_path
@@ -31,8 +31,8 @@ from drkit.sources.objects.restore.backed_up_objects import (
 from drkit.sources.objects.restore.confirm_changes import ConfirmChanges
 from drkit.sources.objects.restore.delete_added import DeleteAddedObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
-from drkit.sources.objects.restore.isolate_copy import IsolateCopy
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, parse_selector, select_objects
+from drkit.sources.objects.restore.isolate_clone import IsolateClone
+from drkit.sources.objects.restore.selection import parse_selector, select_objects
 from drkit.sources.objects.restore.steps import (
     ApplyManifests,
     ApplyPatches,
@@ -42,6 +42,7 @@ from drkit.sources.objects.restore.steps import (
 )
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import RestoreMode, RestoreRequest
+from drkit.target.live_objects import MANIFESTS_SOURCE
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
@@ -157,7 +158,7 @@ def _plan_selected_objects(draft: PlanDraft) -> None:
 
     apply_step = ApplySelectedObjects(objects=", ".join(names))
     if new_names:
-        network = draft.add(RestorePhase.OBJECTS, IsolateCopy())
+        network = draft.add(RestorePhase.OBJECTS, IsolateClone())
         draft.add(RestorePhase.OBJECTS, apply_step, network)
         return
 

@@ -11,11 +11,11 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, get_if_exists, list_if_served
+from drkit.cluster.workloads.claims import is_bound
+from drkit.cluster.workloads.helm_charts import HELM_CHARTS
 from drkit.common.waiting import poll_with_backoff
-from drkit.sources.objects.helm_charts import HELM_CHARTS
 from drkit.sources.objects.restore.cluster_managed import K3sComponents, parse_k3s_components
 from drkit.sources.objects.restore.selection import ObjectEntry
-from drkit.sources.volumes.claims import is_bound
 
 _ADDONS: Final = "/apis/k3s.cattle.io/v1/addons"
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
-from drkit.sources.objects.apply_order import TypedObject
+from drkit.cluster.kube.resources import TypedObject
 from drkit.sources.objects.restore.isolation import is_volume_snapshot
 
 NamespaceMap = Mapping[str, str]

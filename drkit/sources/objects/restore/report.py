@@ -18,10 +18,11 @@ from drkit.cluster.kube.restorable import is_account_token
 from drkit.common.text_format import join_truncated
 from drkit.sources.objects.partial_manifests import unreadable_kinds
 from drkit.sources.objects.restore.apply import ApplySummary
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
+from drkit.sources.objects.restore.selection import ObjectEntry, SpooledObjects
 from drkit.sources.objects.restore.verification import ObjectVerification, find_missing, qualified_name
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.request import RestoreMode
+from drkit.target.live_objects import MANIFESTS_SOURCE
 from drkit.vault.points.descriptor import SourceEntry
 
 _MAX_LISTED_FIELDS: Final = 10

@@ -14,23 +14,23 @@ from typing import NamedTuple
 from drkit.cluster.kube import fields, object_diff, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.cluster.kube.object_diff import FieldChange
+from drkit.cluster.kube.resources import CLUSTERS, POOLERS
+from drkit.cluster.workloads.helm_charts import HELM_CHARTS
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
-from drkit.interfaces.saved_state import SavedState
-from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS
-from drkit.sources.objects.helm_charts import HELM_CHARTS
+from drkit.sources.interfaces.saved_state import SavedState
 from drkit.sources.objects.restore import readiness
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.apply_object import keeps_added_fields, with_fixed_fields
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, entire_namespaces, read_objects
 from drkit.sources.objects.restore.cluster_managed import managed_reason
+from drkit.sources.objects.restore.cnpg_objects import APPLIED_AFTER_LOAD
 from drkit.sources.objects.restore.secret_passwords import describe_lone_passwords
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
-from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD
+from drkit.sources.objects.restore.selection import ObjectEntry
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.plan_contents import PendingData, PlannedChange
-from drkit.target.live_objects import LiveObjects
+from drkit.target.live_objects import MANIFESTS_SOURCE, LiveObjects
 
 _MAX_LISTED_FIELDS = 5
 _AUTOSCALER_MANAGERS = frozenset({"kube-controller-manager", "k3s"})

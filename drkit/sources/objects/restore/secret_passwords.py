@@ -16,9 +16,9 @@ from urllib.parse import unquote
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.resources import SECRETS
 from drkit.cluster.kube.restorable import is_account_token
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, object_selectors
 from drkit.steps.base import RestoreContext, Step
 

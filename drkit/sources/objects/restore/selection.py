@@ -25,16 +25,18 @@ from typing import Final
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.resources import TypedObject
 from drkit.cluster.kube.restorable import SkipRule
+from drkit.cluster.workloads.database_clients import config_sources
+from drkit.cluster.workloads.pod_specs import ObjectIdentity
 from drkit.common.errors import NoSuchPoint, RestoreFailed, UsageError, VerificationFailed
 from drkit.sources.objects import apply_order
-from drkit.sources.objects.apply_order import ApplyPhase, TypedObject
+from drkit.sources.objects.apply_order import ApplyPhase
 from drkit.sources.objects.restore.cluster_managed import client_entries
 from drkit.sources.objects.restore.owners import Dependent
-from drkit.sources.objects.restore.workloads import ObjectIdentity
 from drkit.sources.objects.spool import Spool, SpooledItem
+from drkit.target.live_objects import MANIFESTS_SOURCE
 
-MANIFESTS_SOURCE: Final = "manifests"
 NO_NAMESPACE: Final = "-"
 _MAX_SEGMENTS: Final = 4
 _MAX_SUGGESTIONS: Final = 3
@@ -411,3 +413,11 @@ def _matches_kind(kind: Resource, text: str) -> bool:
     name, _, group = text.lower().partition(".")
     spellings = {kind.kind.lower(), kind.plural, _SHORT_NAMES.get(kind.plural)}
     return name in spellings and group in {"", kind.group}
+
+
+def config_selectors(workload: Object) -> set[str]:
+    """Return the ConfigMaps and Secrets that a workload reads, each like ``manifests/shop/secrets/db``."""
+    return {
+        str(ObjectSelector(source.namespace, f"{source.kind.lower()}s", source.name))
+        for source in config_sources(workload)
+    }

@@ -15,11 +15,11 @@ from contextlib import suppress
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.common.errors import KubeRefused
-from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.sources.objects.restore.selection import ObjectEntry, SpooledObjects
 from drkit.steps.base import StepCall
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import HETZNER, Infrastructure
+from drkit.target.providers.hetzner.provider import HetznerProvider
 
 
 def link_balancers(call: StepCall, objects: SpooledObjects) -> None:

@@ -23,21 +23,21 @@ from typing import NamedTuple
 from drkit.cluster.declared_patches import InvalidPatch, apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
+from drkit.cluster.kube.resources import CLUSTERS, POOLERS, SECRETS
+from drkit.cluster.workloads.helm_charts import HELM_CHARTS
+from drkit.cluster.workloads.pod_specs import REPLICATED_KINDS
 from drkit.common.errors import RestoreFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.patch_section import ChartPatch, ObjectPatch
-from drkit.interfaces.saved_state import SavedState
-from drkit.sources.k3s.restore import cluster_api, stale_objects
+from drkit.sources.interfaces.saved_state import SavedState
 from drkit.sources.objects.apply_order import ApplyPhase, can_be_operator
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.gate.held_claims import require_no_held_claims
-from drkit.sources.objects.gate.superseded_pods import remove_superseded_pods
-from drkit.sources.objects.helm_charts import HELM_CHARTS
 from drkit.sources.objects.restore import owners, readiness
 from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, Transform, apply
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
+from drkit.sources.objects.restore.cnpg_objects import APPLIED_AFTER_LOAD, recreated_clusters, restored_cluster
 from drkit.sources.objects.restore.field_managers import is_written_by_drkit
 from drkit.sources.objects.restore.refused_objects import AppliedObjects, refusal_lookup
 from drkit.sources.objects.restore.report import report_applied, report_comparison, report_unreadable
@@ -50,19 +50,20 @@ from drkit.sources.objects.restore.running_cluster import (
     save_overwritten,
     waiting_for_data,
 )
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
+from drkit.sources.objects.restore.selection import ObjectEntry, SpooledObjects
 from drkit.sources.objects.restore.service_balancers import link_balancers
 from drkit.sources.objects.restore.verification import find_missing, verify_objects
-from drkit.sources.objects.restore.workloads import REPLICATED_KINDS
-from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, restored_cluster
-from drkit.sources.postgres.restore.database_steps import recreated_clusters
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PendingData, PlannedChange
 from drkit.steps.request import RestoreMode
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.live_objects import wait_for_deletions
+from drkit.target.gate.held_claims import require_no_held_claims
+from drkit.target.gate.superseded_pods import remove_superseded_pods
+from drkit.target.live_objects import MANIFESTS_SOURCE, wait_for_deletions
 from drkit.target.machines import TargetMachines
+from drkit.target.ready_nodes import NODE_READY_SECONDS, wait_for_nodes
+from drkit.target.restore_marks import RESTORE_RECORD_PATH, build_restore_record, read_restore_id
 
 _COMPLETE_SECONDS = 60.0
 """How long operators and k3s may take to recreate the objects that they manage."""
@@ -180,7 +181,7 @@ class ApplySelectedObjects(_ApplyStep):
 
         backup = context.shared(BackedUpObjects)
         backup.load()
-        return backup.copy_filter.warnings()
+        return backup.clone_filter.warnings()
 
     def run(self, call: StepCall) -> AppliedObjects:
         api = admin_api(call)
@@ -199,10 +200,10 @@ class ApplySelectedObjects(_ApplyStep):
         comparison = verify_objects(api, comparable, transform).without_owners()
         report_comparison(call, objects, comparison, refused)
 
-        for message in backup.copy_filter.warnings():
+        for message in backup.clone_filter.warnings():
             call.warn(message)
 
-        differing = result.differing_objects + comparison.differing + backup.copy_filter.differing
+        differing = result.differing_objects + comparison.differing + backup.clone_filter.differing
         return result.replace(compared=_COMPARED, differing_objects=differing, attempted=attempted)
 
 
@@ -264,8 +265,8 @@ class RestoreOwners(Step):
 
         match call.context.plan.mode:
             case RestoreMode.ETCD:  # the step that recreates a Cluster has saved the references in an annotation
-                secrets = list_items(api, stale_objects.SECRETS.path)
-                dependents = owners.find_annotated(stale_objects.SECRETS, secrets)
+                secrets = list_items(api, SECRETS.path)
+                dependents = owners.find_annotated(SECRETS, secrets)
             case RestoreMode.MANIFESTS:  # VerifyObjects restores the other references
                 dependents = _dependents(call.context, cnpg_owned=True)
             case _:  # no later step restores the other references
@@ -328,7 +329,7 @@ class VerifyObjects(Step):
         context = call.context
 
         nodes = context.shared(TargetMachines).node_names().values()
-        cluster_api.wait_for_nodes(api, nodes, cluster_api.NODE_READY_SECONDS)
+        wait_for_nodes(api, nodes, NODE_READY_SECONDS)
         objects = context.shared(BackedUpObjects).load()
         operators = _wait_for_operators(api, call, objects)
 
@@ -430,7 +431,7 @@ def _comparison_filter(context: RestoreContext) -> Transform:
         return restored
 
     def expected_state(obj: Object) -> Object | None:
-        if obj.get("kind") == stale_objects.CLUSTERS.kind and fields.api_group(obj) == _CNPG_GROUP:
+        if obj.get("kind") == CLUSTERS.kind and fields.api_group(obj) == _CNPG_GROUP:
             return expected_cluster(obj)
         if obj.get("kind") == "Pod" and context.plan.mode is RestoreMode.ETCD:
             return None
@@ -441,7 +442,7 @@ def _comparison_filter(context: RestoreContext) -> Transform:
 
 def _dependents(context: RestoreContext, *, cnpg_owned: bool) -> list[owners.Dependent]:
     dependents = context.shared(BackedUpObjects).load().dependents()
-    return [dependent for dependent in dependents if dependent.has_owner(stale_objects.CLUSTERS) == cnpg_owned]
+    return [dependent for dependent in dependents if dependent.has_owner(CLUSTERS) == cnpg_owned]
 
 
 def by_selector(refused: Mapping[ObjectEntry, str]) -> dict[str, str]:
@@ -503,17 +504,17 @@ def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: 
 
 def _claim_cluster(api: KubeApi, restore_id: str) -> None:
     """Record the restore id in the cluster, or raise ``TargetNotEmpty`` if another restore owns it."""
-    owner = cluster_api.read_restore_id(api)
+    owner = read_restore_id(api)
     if owner not in {"", restore_id}:
         raise TargetNotEmpty(f"the cluster belongs to restore {owner}, not to {restore_id}", "use clean machines")
 
-    api.apply(stale_objects.RESTORE_RECORD_PATH, stale_objects.build_restore_record(restore_id), dry_run=False)
+    api.apply(RESTORE_RECORD_PATH, build_restore_record(restore_id), dry_run=False)
 
 
 def is_cnpg_cluster_or_pooler(obj: Object) -> bool:
     """Return whether the object is a CloudNativePG Cluster or Pooler, which a later step creates."""
     group = fields.api_group(obj)
-    return group == _CNPG_GROUP and obj.get("kind") in {stale_objects.CLUSTERS.kind, stale_objects.POOLERS.kind}
+    return group == _CNPG_GROUP and obj.get("kind") in {CLUSTERS.kind, POOLERS.kind}
 
 
 def reapply_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> list[str]:

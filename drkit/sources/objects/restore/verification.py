@@ -26,13 +26,13 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Final
 
+from drkit.cluster.gitops.pauses import with_live_pause
 from drkit.cluster.kube import fields, object_diff
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, Resource, get_if_exists, list_if_served
 from drkit.cluster.kube.object_diff import FieldChange, ObjectChange
 from drkit.cluster.kube.restorable import SKIPPED_KINDS, SkipRule, has_unknown_operator, is_finished_job
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects.export import kind_directory
-from drkit.sources.objects.gitops.pauses import with_live_pause
 from drkit.sources.objects.restore import readiness
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.apply_object import with_type_meta

@@ -24,7 +24,7 @@ from drkit.cluster.sql.session import (
     indicates_closed_port,
     indicates_server_loss,
 )
-from drkit.common import process, watchdog
+from drkit.common import process, stall_timer
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.state import workspace
 from drkit.sources.postgres.client import programs
@@ -257,7 +257,7 @@ class NetworkDatabase:
             return process.spawn(argv, env=env, pass_fds=fds, large_buffers=True)
 
     def _dump_to_directory(self, program: str, directory: Path, arguments: Sequence[str]) -> None:
-        """Run a parallel pg_dump to its end. The growth of its files shows the watchdog that it makes progress."""
+        """Run a parallel pg_dump to its end. The growth of its files shows the stall timer that it makes progress."""
 
         def written_bytes() -> int:
             return sum(file.stat().st_size for file in directory.glob("*"))
@@ -265,7 +265,7 @@ class NetworkDatabase:
         options = ["--format=directory", f"--jobs={_PARALLEL_JOBS}", "--compress=0", f"--file={directory}"]
         child = self._spawn([program, *options, *arguments])
         try:
-            with watchdog.measured_by(written_bytes):
+            with stall_timer.measured_by(written_bytes):
                 LocalDumpProcess(child, label=self.display_name, name=Path(program).name).finish()
         finally:
             process.stop(child)
@@ -352,7 +352,7 @@ def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
         poll.register(libpq.socket, event)
         poll.poll()
         libpq.consume_input()
-        watchdog.note_progress()
+        stall_timer.note_progress()
 
     libpq.send_query(scan.statement.encode())
     while libpq.flush():

@@ -24,11 +24,11 @@ from drkit.cluster.kube.api import KubeClient, Object, PodProcess
 from drkit.cluster.kube.pod_exec import read_script
 from drkit.cluster.sql.pod_client import LOOPBACK, LocalServer
 from drkit.cluster.sql.session import StatementFailed, indicates_closed_port, indicates_server_loss
+from drkit.cluster.workloads.claims import pod_claims
 from drkit.common.errors import PodProgramFailed, SourceFailed
 from drkit.config.sections import PodDatabase
 from drkit.sources.commands.workload_pod import innermost_mount, list_running_pods
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
-from drkit.sources.volumes.claims import pod_claims
 
 _log = logging.getLogger(__name__)
 

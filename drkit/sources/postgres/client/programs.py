@@ -17,9 +17,9 @@ from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.waiting import poll
-from drkit.downloads.catalog import POSTGRESQL_EXTENSIONS, postgresql_download
-from drkit.downloads.consent import may_download, with_download_hint
-from drkit.downloads.store import downloaded_bin_dirs, ensure_download
+from drkit.sources.downloads.catalog import POSTGRESQL_EXTENSIONS, postgresql_download
+from drkit.sources.downloads.consent import may_download, with_download_hint
+from drkit.sources.downloads.store import downloaded_bin_dirs, ensure_download
 from drkit.sources.postgres.details import DumpDetails
 
 _BIN_DIR_PATTERNS = (

@@ -13,15 +13,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists
+from drkit.cluster.kube.resources import CLAIMS, VOLUMES
 from drkit.cluster.kube.restorable import desired_state
 from drkit.cluster.sql.session import SqlSession
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref, Value
-from drkit.sources.k3s.restore.stale_objects import CLAIMS, VOLUMES
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
+from drkit.sources.objects.restore.cnpg_objects import CreatedCluster
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
-from drkit.sources.postgres.restore.database_steps import CreatedCluster
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, current_server, maintenance_session
 from drkit.steps.base import StepCall

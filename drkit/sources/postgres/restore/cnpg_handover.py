@@ -15,8 +15,8 @@ from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import KubeRefused, PreflightFailed, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
+from drkit.sources.objects.restore.cnpg_objects import recreated_clusters
 from drkit.sources.postgres.restore.cnpg_spec import finishing_patch
-from drkit.sources.postgres.restore.database_steps import recreated_clusters
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, current_server, maintenance_session
 from drkit.steps.base import Step, StepCall, StepCategory

@@ -26,11 +26,11 @@ from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
+from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
-from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement

@@ -12,15 +12,15 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from drkit.cluster.cnpg import BARMAN_PLUGIN, volume_bytes
+from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.object_diff import replacing_patch
-from drkit.cluster.kube.restorable import strip_generated_fields
+from drkit.sources.objects.restore.cnpg_objects import restored_cluster
 from drkit.sources.postgres.client.programs import major_version
 from drkit.sources.postgres.details import DumpDetails
 
@@ -28,16 +28,6 @@ RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
 _SOURCES_ANNOTATION: Final = "drkit.dev/data-sources"
 """Holds the original values of ``_DATA_SOURCES``, as JSON, while the replacement has others."""
 _DATA_SOURCES: Final = ("bootstrap", "externalClusters")
-APPLIED_AFTER_LOAD: Final = frozenset(
-    ("postgresql.cnpg.io", kind) for kind in ("Database", "Publication", "Subscription", "ScheduledBackup")
-)
-"""The group and kind of objects that must wait for the data: the operator would act on them in the empty Cluster."""
-_BLOCKING_ANNOTATIONS: Final = {
-    "cnpg.io/hibernation": "hibernation is turned off",
-    "cnpg.io/fencedInstances": "instances are no longer fenced",
-    "cnpg.io/reconciliationLoop": "reconciliation is enabled again",
-}
-"""Annotations that keep instances from running, and the warning given when each is removed."""
 _PRESERVED_INITDB_KEYS: Final = frozenset(
     {
         "encoding",
@@ -56,7 +46,6 @@ _PRESERVED_INITDB_KEYS: Final = frozenset(
 """The ``initdb`` options that shape the data directory. The effects of all others are in the dumps."""
 _LOCALE_KEYS: Final = {"icu": "icuLocale", "builtin": "builtinLocale"}
 _BOOTSTRAP_METHODS: Final = ("initdb", "recovery", "pg_basebackup")
-_RESTORE_SUFFIX: Final = re.compile(r"-drkit-[0-9a-z-]+$")
 _MAJOR_IN_TAG: Final = re.compile(r":(?P<major>\d{1,3})(?:[.-][^/]*)?$")  # such as ":17.2-bookworm"
 
 
@@ -115,26 +104,6 @@ def build_replacement(
     return ReplacementCluster(manifest, database, owner, tuple(warnings))
 
 
-def restored_cluster(original: Object, restore_id: str) -> tuple[Object, list[str]]:
-    """Return a Cluster as a finished restore leaves it, and a warning for each difference from the original."""
-    manifest = strip_generated_fields(original)
-    metadata = dict(manifest["metadata"])
-    spec = dict(fields.mapping(manifest, "spec"))
-    metadata.pop("finalizers", None)  # they applied to the old Cluster only
-
-    annotations = fields.mapping(metadata, "annotations")
-    metadata["annotations"] = {key: value for key, value in annotations.items() if key not in _BLOCKING_ANNOTATIONS}
-    changes = [text for key, text in _BLOCKING_ANNOTATIONS.items() if key in annotations]
-
-    if spec.pop("replica", None) is not None:
-        changes.append("no longer a replica of another cluster")
-    changes += _rename_archives(metadata["name"], spec, restore_id.lower())
-
-    warnings = [f"{change}; change that in your own manifest before you apply it" for change in changes]
-    cluster = {"apiVersion": manifest["apiVersion"], "kind": manifest["kind"], "metadata": metadata, "spec": spec}
-    return cluster, warnings
-
-
 def finishing_patch(replacement: Object) -> Object | None:
     """Return the merge patch that removes all temporary fields from a running replacement, if it has any."""
     try:
@@ -186,34 +155,6 @@ def _locale_options(details: DumpDetails) -> Object:
         options[_LOCALE_KEYS[original.provider]] = original.locale
 
     return options
-
-
-def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
-    """Give ``spec`` a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
-
-    def new_name(settings: Mapping[str, Any]) -> str:
-        old_name = str(settings.get("serverName") or name)
-        without_earlier_restore = _RESTORE_SUFFIX.sub("", old_name)
-        return f"{without_earlier_restore}-drkit-{restore_id}"
-
-    backup = fields.mapping(spec, "backup")
-    store = fields.mapping(backup, "barmanObjectStore")
-    if store:
-        spec["backup"] = {**backup, "barmanObjectStore": {**store, "serverName": new_name(store)}}
-        yield _describe_rename(store, new_name(store), name)
-
-    plugins = spec.get("plugins")
-    if isinstance(plugins, list):
-        spec["plugins"] = list(plugins)
-        for index, plugin in enumerate(plugins):
-            if fields.at(plugin, "isWALArchiver") or fields.at(plugin, "name") == BARMAN_PLUGIN:
-                parameters = fields.mapping(plugin, "parameters")
-                spec["plugins"][index] = {**plugin, "parameters": {**parameters, "serverName": new_name(parameters)}}
-                yield _describe_rename(parameters, new_name(parameters), name)
-
-
-def _describe_rename(settings: Mapping[str, Any], new_name: str, name: str) -> str:
-    return f"new backups and WAL go to serverName {new_name}, not to {settings.get('serverName') or name}"
 
 
 def postgres_major(cluster: Object) -> int | None:

@@ -18,22 +18,24 @@ from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.cluster.kube.api_errors import DENIALS
+from drkit.cluster.kube.resources import CLUSTERS, POOLERS, SECRETS
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefused, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
-from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS, SECRETS
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
+from drkit.sources.objects.restore.cnpg_objects import CreatedCluster
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, object_selector
+from drkit.sources.objects.restore.selection import ObjectEntry, object_selector
 from drkit.sources.objects.restore.steps import by_selector, try_apply
 from drkit.sources.postgres.restore.cnpg_recreate import PRIMARY_TIMEOUT_SECONDS, create_cluster, is_created_by
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
-from drkit.sources.postgres.restore.database_steps import CreatedCluster, planned_databases, planned_loads
+from drkit.sources.postgres.restore.database_steps import planned_databases, planned_loads
 from drkit.sources.volumes.storage_waits import awaiting_storage
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.request import RestoreMode
 from drkit.target.admin_api import admin_api
+from drkit.target.live_objects import MANIFESTS_SOURCE
 
 _log = logging.getLogger(__name__)
 

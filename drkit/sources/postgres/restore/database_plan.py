@@ -15,9 +15,9 @@ from contextlib import suppress
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget
-from drkit.interfaces.restorer import Restorer, TableRestorer
 from drkit.sources.commands.dump_plan import can_load_into_claims, choose_phase
 from drkit.sources.dump_parts import is_recovered_from_wal
+from drkit.sources.interfaces.restorer import Restorer, TableRestorer
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import read_dsn

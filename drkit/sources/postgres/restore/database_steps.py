@@ -38,8 +38,7 @@ from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget, source_matches, source_names
 from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.workload_start import exists_before_undo
-from drkit.sources.objects.gate.keeper import is_server_held
-from drkit.sources.objects.restore.refused_objects import AppliedObjects
+from drkit.sources.objects.restore.cnpg_objects import recreated_clusters
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.client.programs import client_major
@@ -73,17 +72,10 @@ from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.gate.keeper import is_server_held
 from drkit.target.live_objects import AlsoDeleted, LiveObjects
 
 _log = logging.getLogger(__name__)
-
-
-class CreatedCluster(AppliedObjects):
-    """The result of the step that recreates a CloudNativePG cluster. With ``skipped``, the Cluster existed already."""
-
-    unmasked = ("cluster",)
-
-    cluster: Ref
 
 
 class StartedServer(StepResult):
@@ -631,11 +623,6 @@ def _require_time(context: RestoreContext, source: str) -> None:
             f"{source} is archived continuously, so its newest state includes the mistake",
             "add a time just before it, such as --at '10 minutes ago'",
         )
-
-
-def recreated_clusters(context: RestoreContext) -> list[Ref]:
-    """Return the CloudNativePG clusters that this restore has created so far."""
-    return [created.cluster for created in context.results_of(CreatedCluster) if not created.skipped]
 
 
 def recorded_pod_server(context: RestoreContext, workload: Ref) -> PodServer | None:

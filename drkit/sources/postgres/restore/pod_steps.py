@@ -16,7 +16,6 @@ from drkit.common.errors import SourceFailed
 from drkit.common.text_format import printable
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
-from drkit.interfaces.saved_state import SavedState
 from drkit.sources.commands.workload_start import (
     START_POLL_SECONDS,
     START_SECONDS,
@@ -24,7 +23,7 @@ from drkit.sources.commands.workload_start import (
     name_loading_volume,
     require_own_storage,
 )
-from drkit.sources.objects.gate.keeper import is_server_held
+from drkit.sources.interfaces.saved_state import SavedState
 from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.client.pod_login import RunningServer
 from drkit.sources.postgres.details import DumpDetails, PodServer
@@ -43,6 +42,7 @@ from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.gate.keeper import is_server_held
 
 _LOCAL_ADDRESSES = frozenset({"", "localhost", "127.0.0.1", "::1"})
 

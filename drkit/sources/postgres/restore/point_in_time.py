@@ -28,7 +28,7 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, RestoreFailed
-from drkit.common.watchdog import Watchdog
+from drkit.common.stall_timer import StallTimer
 from drkit.config.sections import Database, covers_all_databases, source_matches, source_names, source_prefix
 from drkit.sources.postgres.details import (
     DATABASE_TRAITS,
@@ -559,7 +559,7 @@ class PointInTimeRecovery:
         try:
             with self._archive.reporter.task(f"reading {source}", step=f"reading the recovered {source}"):
                 work = partial(recovered_dumps.dump_database, server, source, name, directory, checksums=checksums)
-                entry = Watchdog(self._archive.config.stall_seconds(window.record.size)).run(work)
+                entry = StallTimer(self._archive.config.stall_seconds(window.record.size)).run(work)
         except Exception as error:  # noqa: BLE001 - one database must not cost the others their recovery
             self._fall_back(source, _as_failure(error), dump)
             return _placeholder(source)

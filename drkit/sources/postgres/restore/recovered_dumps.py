@@ -20,8 +20,8 @@ from drkit.cluster.sql.connection import libpq_environment
 from drkit.cluster.sql.redaction import public_reason
 from drkit.common import process
 from drkit.common.errors import SourceFailed
+from drkit.common.stall_timer import note_progress
 from drkit.common.streams import MemoryStream
-from drkit.common.watchdog import note_progress
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES

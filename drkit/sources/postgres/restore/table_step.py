@@ -11,7 +11,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase, LiveTarget
-from drkit.interfaces.restorer import CreatedTable, RestoredTable
+from drkit.sources.interfaces.restorer import CreatedTable, RestoredTable
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import read_dsn

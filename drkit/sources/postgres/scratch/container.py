@@ -34,8 +34,8 @@ from drkit.common.sandbox.docker_client import (
     stop_container,
 )
 from drkit.common.sandbox.scratch_space import LOG, find_scratch_directory, scratch_workspace
-from drkit.downloads.catalog import postgresql_download
-from drkit.downloads.consent import with_download_hint
+from drkit.sources.downloads.catalog import postgresql_download
+from drkit.sources.downloads.consent import with_download_hint
 from drkit.sources.postgres.client.programs import wait_until_ready
 from drkit.sources.postgres.scratch.server import (
     EMPTY,

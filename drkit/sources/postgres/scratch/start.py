@@ -24,7 +24,7 @@ from drkit.common.sandbox import command, docker_client
 from drkit.common.sandbox.command import Sandbox
 from drkit.common.sandbox.scratch_space import LOG, find_scratch_directory, make_directories, scratch_workspace
 from drkit.config.sections import PostgresqlConfig
-from drkit.downloads.catalog import POSTGRESQL_EXTENSIONS
+from drkit.sources.downloads.catalog import POSTGRESQL_EXTENSIONS
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
 from drkit.sources.postgres.scratch import container

@@ -40,7 +40,7 @@ from drkit.common.streams import MemoryStream
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import WAL
-from drkit.interfaces.continuous_archive import ArchivedPart
+from drkit.sources.interfaces.continuous_archive import ArchivedPart
 from drkit.sources.postgres.wal.windows import (
     ArchiveRecord,
     BaseBackup,

@@ -20,9 +20,9 @@ from typing import Any
 
 from drkit.common import process, state
 from drkit.common.errors import ClusterBusy, SourceFailed
+from drkit.common.stall_timer import StallTimer
 from drkit.common.streams import PipeReader, TeeReader, background_stream
 from drkit.common.tar import read_tar
-from drkit.common.watchdog import Watchdog
 from drkit.config.sections import WAL
 from drkit.sources.postgres.client.database_access import LocalDumpProcess
 from drkit.sources.postgres.wal.archive import WalArchive
@@ -159,8 +159,10 @@ def _store_base(
                 vault = archive.vaults[stream.base_vault]
 
                 # A stalled backup must end, because all dumps wait for the lock of this vault.
-                watchdog = Watchdog(archive.config.stall_timeout)
-                return watchdog.run_here(lambda: vault.store(name, output, file_name="base.tar", progress=task.update))
+                stall_timer = StallTimer(archive.config.stall_timeout)
+                return stall_timer.run_here(
+                    lambda: vault.store(name, output, file_name="base.tar", progress=task.update)
+                )
         finally:
             process.stop(child)
 

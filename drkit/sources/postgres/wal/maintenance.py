@@ -19,8 +19,8 @@ from typing import NoReturn
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
 from drkit.config.sections import DATABASES, WAL, Database, source_names, source_prefix
-from drkit.interfaces.continuous_archive import ArchivedPart, ChangedHistory, ContinuousStatus, StreamBackup
-from drkit.interfaces.finding_log import FindingLog
+from drkit.sources.interfaces.continuous_archive import ArchivedPart, ChangedHistory, ContinuousStatus, StreamBackup
+from drkit.sources.interfaces.finding_log import FindingLog
 from drkit.sources.postgres.wal.archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.archiver import as_stream_error
 from drkit.sources.postgres.wal.base_backups import back_up_stream

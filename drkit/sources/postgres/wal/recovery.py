@@ -29,8 +29,8 @@ from drkit.common.clock import format_timestamp_exact
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.common.sandbox import command, docker_client
 from drkit.config.model import Config
-from drkit.downloads.catalog import postgresql_download
-from drkit.downloads.consent import may_download, with_download_hint
+from drkit.sources.downloads.catalog import postgresql_download
+from drkit.sources.downloads.consent import may_download, with_download_hint
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.locales import SUBSTITUTED

@@ -26,7 +26,7 @@ from drkit.cluster.sql.session import ManagedSession, SqlSession, StatementFaile
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.errors import NoSuchPoint
 from drkit.config.sections import WAL, source_matches
-from drkit.interfaces.finding_log import FindingLog
+from drkit.sources.interfaces.finding_log import FindingLog
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES

@@ -1,9 +1,9 @@
 """The agent: the program that runs Borg where a volume's files are, so that unchanged data never leaves the node.
 
 It is not installed. For each task, ``agent_session.py`` starts a Python interpreter that has Borg, and sends it this
-package and ``drkit.borg_internals``. On a node, that is the one of ``drkit.node_runtime``. So the agent may import
-nothing else but the standard library. It uses Borg as a library because the command line can neither select an
-archive by its id, nor compare files with an archive without downloading it.
+package and ``drkit.vault.borg_internals``. On a node, that is the one of ``drkit.cluster.node_runtime``. So the agent
+may import nothing else but the standard library. It uses Borg as a library because the command line can neither select
+an archive by its id, nor compare files with an archive without downloading it.
 
 ``protocol.py`` describes the conversation with drkit, and ``entry_point.py`` runs one of these tasks:
 

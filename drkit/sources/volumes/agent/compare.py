@@ -6,10 +6,10 @@ import os
 import stat
 from collections.abc import Iterator
 
-from drkit.borg_internals.items import Chunks, Item
-from drkit.borg_internals.local_files import current_attributes, stored_attributes
 from drkit.sources.volumes.agent.repository import OpenRepository
 from drkit.sources.volumes.agent.scan import open_regular, status_of
+from drkit.vault.borg_internals.items import Chunks, Item
+from drkit.vault.borg_internals.local_files import current_attributes, stored_attributes
 
 SELINUX_LABEL = b"security.selinux"
 """This attribute belongs to the node and the pod, so it is neither restored nor compared."""

@@ -20,7 +20,6 @@ from os.path import dirname
 from pathlib import Path
 from typing import NamedTuple, TypedDict
 
-from drkit.borg_internals.creating import BorgCreate
 from drkit.sources.volumes.agent.changes import Changes, find_changes
 from drkit.sources.volumes.agent.controller import STOPPED, begin_stopping
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, Total, format_names
@@ -28,6 +27,7 @@ from drkit.sources.volumes.agent.repository import VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, TIMESTAMP_NANOSECONDS, Listing, Walk, is_below, status_of
 from drkit.sources.volumes.agent.sqlite_backup import SqliteBackup, logs_of
 from drkit.sources.volumes.agent.sqlite_files import find_databases
+from drkit.vault.borg_internals.creating import BorgCreate
 
 _MAX_DATABASES = 1000
 """The descriptor names each copy. Further databases are treated like any other file."""

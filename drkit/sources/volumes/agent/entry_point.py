@@ -17,9 +17,6 @@ from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 
-from drkit.borg_internals import required_names
-from drkit.borg_internals.errors import error_message, exit_status
-from drkit.borg_internals.required_names import UnsupportedBorg, require_names
 from drkit.sources.volumes.agent.controller import STOPPED, Controller, begin_stopping
 from drkit.sources.volumes.agent.protocol import (
     BorgFailure,
@@ -32,6 +29,9 @@ from drkit.sources.volumes.agent.protocol import (
     Result,
     TaskFailed,
 )
+from drkit.vault.borg_internals import required_names
+from drkit.vault.borg_internals.errors import error_message, exit_status
+from drkit.vault.borg_internals.required_names import UnsupportedBorg, require_names
 
 _LOG_CHARACTERS = 16_000
 

@@ -11,10 +11,10 @@ import zlib
 from collections.abc import Iterator
 from itertools import chain
 
-from drkit.borg_internals.reading import MANIFEST_ID
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Fields, Rows
 from drkit.sources.volumes.agent.read import batches
 from drkit.sources.volumes.agent.repository import OpenRepository, VolumeRepository
+from drkit.vault.borg_internals.reading import MANIFEST_ID
 
 # A segment is the magic, followed by log entries. Each has a header (CRC-32, size and tag) and a payload.
 _MAGIC = b"BORG_SEG"

@@ -18,12 +18,19 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
-from drkit.borg_internals.errors import missing_file
-from drkit.borg_internals.items import Chunks, Item, chunks_of, drop_extended_metadata, is_hard_link, may_have_links
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, is_below, status_of
+from drkit.vault.borg_internals.errors import missing_file
+from drkit.vault.borg_internals.items import (
+    Chunks,
+    Item,
+    chunks_of,
+    drop_extended_metadata,
+    is_hard_link,
+    may_have_links,
+)
 
 _AFFECTS_ALL_FILES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE, errno.ENOMEM})
 _CONTINUED_BYTES = 8 * 1024**2

@@ -16,8 +16,6 @@ from dataclasses import dataclass, field
 from os.path import basename
 from typing import NamedTuple
 
-from drkit.borg_internals.items import Chunks, Item
-from drkit.borg_internals.local_files import CACHE_TAG
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, as_pattern, format_names
@@ -25,6 +23,8 @@ from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeReposito
 from drkit.sources.volumes.agent.scan import Walk, is_below, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
 from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
+from drkit.vault.borg_internals.items import Chunks, Item
+from drkit.vault.borg_internals.local_files import CACHE_TAG
 
 _SQLITE_HEADERS = (DATABASE_HEADER, *WAL_HEADERS, JOURNAL_HEADER)
 

@@ -7,11 +7,11 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TypeVar
 
-from drkit.borg_internals.items import Chunks, Item
-from drkit.borg_internals.reading import MANIFEST_ID
 from drkit.sources.volumes.agent.extract import selection
 from drkit.sources.volumes.agent.protocol import Fields, Rows, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import OpenRepository, VolumeArchive, VolumeRepository
+from drkit.vault.borg_internals.items import Chunks, Item
+from drkit.vault.borg_internals.reading import MANIFEST_ID
 
 T = TypeVar("T")
 _BATCH_SIZE = 100

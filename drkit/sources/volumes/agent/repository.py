@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from drkit.borg_internals import reading
-from drkit.borg_internals.errors import missing_file
-from drkit.borg_internals.items import Chunks, Item, chunks_of, is_hard_link, may_have_links, was_repaired
-from drkit.borg_internals.reading import BorgArchive, BorgRepository
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import Fields, RepositoryAccess, TaskFailed
+from drkit.vault.borg_internals import reading
+from drkit.vault.borg_internals.errors import missing_file
+from drkit.vault.borg_internals.items import Chunks, Item, chunks_of, is_hard_link, may_have_links, was_repaired
+from drkit.vault.borg_internals.reading import BorgArchive, BorgRepository
 
 _MALLOC_PARAMETERS = {"MALLOC_TRIM_THRESHOLD_": -1, "MALLOC_MMAP_THRESHOLD_": -3}
 """The numbers that mallopt(3) has for these variables."""

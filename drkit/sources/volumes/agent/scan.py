@@ -14,9 +14,9 @@ from os.path import basename, dirname
 from pathlib import PurePosixPath
 from typing import IO, NamedTuple
 
-from drkit.borg_internals.local_files import CACHE_TAG, compile_pattern, is_cache_directory
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import STAGING
+from drkit.vault.borg_internals.local_files import CACHE_TAG, compile_pattern, is_cache_directory
 
 NEVER_BACKED_UP = ("lost+found", STAGING)
 """Names in the volume's root. Even a new ext4 file system has ``lost+found``."""

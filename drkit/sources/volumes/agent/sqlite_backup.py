@@ -1,4 +1,4 @@
-"""Giving Borg a consistent copy in the place of each SQLite database, and leaving out the database's logs.
+"""Giving Borg a consistent snapshot in the place of each SQLite database, and leaving out the database's logs.
 
 The item keeps the name, owner, mode and times of the live file. A database that cannot be copied is stored as it is,
 together with its logs. Then ``changes.py`` judges it like any other store.
@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from drkit.borg_internals.creating import FoundFile
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.scan import read_head
-from drkit.sources.volumes.agent.sqlite_copy import LiveDatabase, NoCopy, has_hot_journal
 from drkit.sources.volumes.agent.sqlite_files import LOG_SUFFIXES
+from drkit.sources.volumes.agent.sqlite_snapshot import LiveDatabase, NoCopy, has_hot_journal
+from drkit.vault.borg_internals.creating import FoundFile
 
 _EXCLUDED_STATUS = "x"
 
@@ -67,7 +67,7 @@ class SqliteBackup:
         return status
 
     def _open_copy(self, file: FoundFile, handle: int, copies: ExitStack) -> int:
-        """Return the open file that Borg is to read: a copy, or else the database itself."""
+        """Return the open file that Borg is to read: a snapshot, or else the database itself."""
         if file.has_other_names:
             return handle
 

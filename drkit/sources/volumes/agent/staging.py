@@ -19,11 +19,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from os.path import dirname
 from pathlib import Path
 
-from drkit.borg_internals.errors import is_connection_error, missing_file
 from drkit.sources.volumes.agent.extract import VolumeExtraction, flush, has_files, parents, remove
 from drkit.sources.volumes.agent.protocol import STAGING, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive
 from drkit.sources.volumes.agent.scan import status_of
+from drkit.vault.borg_internals.errors import is_connection_error, missing_file
 
 _FILES = Path(STAGING, "files")
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from drkit.availability.drill.cluster_watcher import WATCHED_KINDS
+from drkit.availability.drill.snapshot import SNAPSHOT_VIEWS
 from drkit.cluster import lease
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.client import connect
-from drkit.drill.cluster_watcher import WATCHED_KINDS
-from drkit.drill.snapshot import SNAPSHOT_VIEWS
 from tests.support.kube.api_permissions import covers, required_permission
 from tests.support.kube.api_server import memory_api
 from tests.support.kube.proxies import PROXIES

@@ -90,7 +90,7 @@ def test_failure_is_reported_once_then_weekly_until_recovery(harness: NotifierHa
         harness.clock.at = NOON + hour * HOUR
         harness.new_notifier()(event(JobChange.STILL_FAILING if hour else JobChange.FAILURE))
     harness.clock.at = NOON + timedelta(days=15)
-    harness.new_notifier()(event(JobChange.RECOVERY))
+    harness.new_notifier()(event(JobChange.RESOLVED))
     harness.new_notifier()(event(JobChange.SUCCESS))
     received = harness.messages()
     assert [sent["type"] for sent in received] == ["failure"] * 3 + ["success"]
@@ -117,7 +117,7 @@ def test_outage_is_one_problem_for_all_jobs(harness: NotifierHarness) -> None:
     notifier.notify_status(assess_status(make_facts(point(NOON - 30 * HOUR, verified="restored"), jobs=failing)))
     for job in jobs:
         assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]
-        notifier(event(JobChange.RECOVERY, job))
+        notifier(event(JobChange.RESOLVED, job))
 
     _first, reminder, all_clear = (sent["message"] for sent in harness.messages())
     assert "(for 7 d)" in reminder
@@ -239,7 +239,7 @@ def test_undelivered_message_is_sent_with_the_next_event_of_any_job(server: Sink
     server.status = 502
     harness.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
     harness.new_notifier()(event(JobChange.FAILURE, job="prune", kind="prune"))
-    harness.new_notifier()(event(JobChange.RECOVERY, job="prune", kind="prune"))
+    harness.new_notifier()(event(JobChange.RESOLVED, job="prune", kind="prune"))
     server.status = 200
     before = len(harness.messages())
     harness.new_notifier()(event(JobChange.SUCCESS))
@@ -405,5 +405,5 @@ def test_undelivered_alert_keeps_its_first_time(server: Sink, harness: NotifierH
     for hour, status in enumerate((403, 403, third_status, 200)):
         harness.clock.at = NOON + hour * HOUR
         server.status = status
-        harness.new_notifier()(event(JobChange.RECOVERY if hour == 3 else JobChange.FAILURE))
+        harness.new_notifier()(event(JobChange.RESOLVED if hour == 3 else JobChange.FAILURE))
     assert "resolved after 3 h" in harness.messages()[-1]["message"]

@@ -156,7 +156,7 @@ def test_record_round_trips_through_json() -> None:
     [
         (JobHealth.UNKNOWN, JobOutcome.DONE, JobChange.SUCCESS, JobHealth.OK),
         (JobHealth.OK, JobOutcome.DONE, JobChange.SUCCESS, JobHealth.OK),
-        (JobHealth.FAILING, JobOutcome.DONE, JobChange.RECOVERY, JobHealth.OK),
+        (JobHealth.FAILING, JobOutcome.DONE, JobChange.RESOLVED, JobHealth.OK),
         (JobHealth.UNKNOWN, JobOutcome.FAILED, JobChange.FAILURE, JobHealth.FAILING),
         (JobHealth.OK, JobOutcome.TIMED_OUT, JobChange.FAILURE, JobHealth.FAILING),
         (JobHealth.FAILING, JobOutcome.FAILED, JobChange.STILL_FAILING, JobHealth.FAILING),

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.backup.recovery_key.check import RecoveryKeyFacts
 from drkit.common.clock import parse_timestamp
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import to_document
-from drkit.recovery.check import RecoveryFacts
 from drkit.service.status import report
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import JobFacts, RestoreFacts, VaultFacts
@@ -43,7 +43,7 @@ def test_cluster_without_a_usable_backup_would_be_lost() -> None:
         assert all(finding.hint for finding in result.findings)
 
 
-NO_KEY = RecoveryFacts(findings=(Finding(subject="recovery-key", message="no key", hint="drkit init"),))
+NO_KEY = RecoveryKeyFacts(findings=(Finding(subject="recovery-key", message="no key", hint="drkit init"),))
 
 
 def test_job_and_recovery_problems_are_risks_and_unfinished_restores_notes() -> None:
@@ -65,10 +65,10 @@ def test_job_and_recovery_problems_are_risks_and_unfinished_restores_notes() -> 
     reachable=st.booleans(),
     ages=st.lists(st.integers(0, 400), max_size=4),
     verified=st.booleans(),
-    recovery=st.sampled_from([None, NO_KEY, RecoveryFacts(name="docfast-1a2b3c4d")]),
+    recovery=st.sampled_from([None, NO_KEY, RecoveryKeyFacts(name="docfast-1a2b3c4d")]),
 )
 def test_verdict_is_the_worst_finding_and_has_a_reason(
-    reachable: bool, ages: list[int], verified: bool, recovery: RecoveryFacts | None
+    reachable: bool, ages: list[int], verified: bool, recovery: RecoveryKeyFacts | None
 ) -> None:
     points = [point(NOON - age * HOUR, verified="restored" if verified else None) for age in sorted(ages)]
     vaults = (VaultFacts("databases", reachable=reachable, error="" if reachable else "down"),)

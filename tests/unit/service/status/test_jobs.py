@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.backup.verify import recoverability
 from drkit.common import state
 from drkit.common.clock import parse_timestamp
 from drkit.common.progress import TextLog
@@ -16,7 +17,6 @@ from drkit.service.schedule.job_records import FinishedRun, JobStore, lock_name
 from drkit.service.schedule.jobs import CronSchedule
 from drkit.service.status.assess import assess_status
 from drkit.service.status.model import AT_RISK
-from drkit.verify import recoverability
 from tests.support.builders import NOON
 from tests.support.monitor.facts import GOOD_POINT, HOUR, config, finding_keys, make_facts
 

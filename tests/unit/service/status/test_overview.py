@@ -13,19 +13,19 @@ import pytest
 
 from drkit.common.errors import NoRepository
 from drkit.common.findings import Finding
-from drkit.interfaces.continuous_archive import ContinuousStatus
-from drkit.rehearsal.record import Aspect, Check, group_checks
+from drkit.restore.rehearsal.record import Aspect, Check, group_checks
+from drkit.service.console.mailbox import Mailbox
+from drkit.service.console.pages.application import ApplicationHistory, list_points
+from drkit.service.console.pages.banners import ListRunningRestores, ProbeCluster, ProbedCluster, RunningRestores
+from drkit.service.console.server.page_view import PageView
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import SchedulerFacts, VaultFacts
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.overview import describe_last_test, describe_loss, summarize_applications
+from drkit.sources.interfaces.continuous_archive import ContinuousStatus
 from drkit.sources.kinds import find_kind
 from drkit.vault.points.applications import Application, DataItem, Protection, UsedDatabase
-from drkit.web.mailbox import Mailbox
-from drkit.web.pages.application import ApplicationHistory, list_points
-from drkit.web.pages.banners import ListRunningRestores, ProbeCluster, ProbedCluster, RunningRestores
-from drkit.web.server.page_view import PageView
 from tests.support.builders import NOON, point, source
 from tests.support.monitor.facts import make_facts
 from tests.support.rehearsal_records import rehearsed

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from drkit.backup.verify import recoverability
+from drkit.backup.verify.recoverability import assess_recoverability
 from drkit.service.status.assess import assess_status
 from drkit.service.status.model import AT_RISK
 from drkit.vault.points.catalog import Catalog
-from drkit.verify import recoverability
-from drkit.verify.recoverability import assess_recoverability
 from tests.support.builders import NOON, failed, point, source
 from tests.support.monitor.facts import GOOD_POINT, HOUR, config, finding_keys, make_facts
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from drkit.common.clock import parse_timestamp
-from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.service.status import report
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import RestoreFacts
+from drkit.sources.interfaces.continuous_archive import ContinuousStatus
 from tests.support import html_checks
 from tests.support.builders import NOON, point, source
 from tests.support.monitor.facts import EVIL, GOOD_POINT, make_facts

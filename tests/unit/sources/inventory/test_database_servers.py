@@ -14,15 +14,15 @@ import pytest
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common import watchdog
+from drkit.common import stall_timer
 from drkit.common.errors import SourceFailed
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory import database_servers
+from drkit.sources.inventory.discover import claim_sources
 from drkit.sources.inventory.dumps import Role
 from drkit.sources.inventory.server_processes import Container, find_server_processes
 from drkit.sources.inventory.time_limit import run_with_time_limit
 from drkit.sources.kinds import report_inventory
-from drkit.sources.volumes.discover import claim_sources
 from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, running_pod
 
 CONTAINER_ID = "a" * 64
@@ -83,8 +83,8 @@ def test_name_of_a_directory_cannot_report_a_server_in_another_container(tmp_pat
 def test_progress_does_not_extend_the_time_of_a_slow_pod() -> None:
     def trickle() -> None:
         while True:
-            watchdog.note_progress()
-            watchdog.raise_if_canceled()
+            stall_timer.note_progress()
+            stall_timer.raise_if_canceled()
             time.sleep(0.01)
 
     with pytest.raises(SourceFailed, match="no answer within"):

@@ -11,9 +11,9 @@ import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.inventory.discover import claim_sources
 from drkit.sources.kinds import report_inventory
-from drkit.sources.volumes.discover import claim_sources
 from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, protections, thing, workload
 
 

@@ -9,10 +9,10 @@ import pytest
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.config.volume_section import VolumeHooks
-from drkit.interfaces.source import UnavailableSource
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.interfaces.source import UnavailableSource
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.inventory.discover import claim_sources, volume_sources
 from drkit.sources.kinds import record_inventory, report_inventory
-from drkit.sources.volumes.discover import claim_sources, volume_sources
 from tests.support.kube.api_server import memory_api
 from tests.support.kube.inventory_objects import claim, discovery, make_config, pod_spec, protections, thing, workload
 

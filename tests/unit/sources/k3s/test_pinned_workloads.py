@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.sources.k3s.pinned_workloads import find_pinned_workloads
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from tests.support.kube.gate_objects import ListedObjects, workload
 from tests.support.restore.planning import make_backup, reference_sources, resolve_restore
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.sources.k3s.sealed_stores import find_sealed_stores
-from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from tests.support.kube.gate_objects import ListedObjects, arguments, pod_of, workload
 
 SERVER = 'listener "tcp" {}\nstorage "raft" {}\n'

@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.workloads.claims import NetworkVolume
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.values import Ref, from_document, to_document
-from drkit.providers.base import ProviderVolume
 from drkit.sources.postgres.restore.cnpg_adoption import AdoptVolumes
 from drkit.sources.postgres.restore.database_steps import planned_loads
-from drkit.sources.volumes.claims import NetworkVolume
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestorePlan
 from drkit.steps.executor import ready_steps
 from drkit.target.infrastructure import resources_for_plan
+from drkit.target.providers.base import ProviderVolume
 from tests.support.builders import source
 from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import MAIN, REFERENCE, config, make_backup, reference_sources, resolve_restore
@@ -46,7 +46,7 @@ def plan(
     topology = {**backup.topology, "volumes": [asdict(volume)], "hetzner": {"servers": [{"id": 1, "name": "other"}]}}
     topology |= recorded or {}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("drkit.providers.factory.list_hetzner_volumes", lambda *_: {"7": now} if now else {})
+        patch.setattr("drkit.target.providers.factory.list_hetzner_volumes", lambda *_: {"7": now} if now else {})
         return from_document(RestorePlan, to_document(resolve_restore(replace(backup, topology=topology), **options)))
 
 

@@ -8,8 +8,8 @@ from datetime import datetime, timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.backup.prune.run import exclude_retained
 from drkit.config.sections import RetentionPolicy
-from drkit.prune.run import exclude_retained
 from drkit.vault.base import VaultListing
 from drkit.vault.points import retention
 from drkit.vault.points.missing_archives import (

@@ -13,8 +13,8 @@ from borg.helpers import prune_split
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.backup.prune.run import future_points
 from drkit.config.sections import RetentionPolicy
-from drkit.prune.run import future_points
 from drkit.vault.points import retention
 from drkit.vault.points.model import Point
 from tests.support.builders import NOON, failed, point, source

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.browse.inspect_points import describe_state
+from drkit.backup.browse.inspect_points import describe_state
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.config.model import Config
 from drkit.config.sections import CnpgDatabase, Secret, VaultConfig

@@ -11,7 +11,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from drkit.common.errors import VerificationFailed
-from drkit.interfaces.source_kind import compare_fingerprints
+from drkit.sources.interfaces.source_kind import compare_fingerprints
 from drkit.sources.k3s.datastore import bbolt, etcd_snapshot
 from tests.support.k3s.bbolt_builder import PAGE, Layout, Pairs, database, pair, revision, snapshot
 

@@ -9,11 +9,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from drkit.cluster.k3s import CONFIG
+from drkit.restore.rebuild.cni_settings import cni_patch, is_cni_object, rewrite_manifest_file, with_cni_patch
+from drkit.restore.rebuild.node_replacement import OldNode, RebuildSettings
+from drkit.restore.rebuild.rewrite_config import rewrite_node_config
 from drkit.sources.k3s.file_archive import NodeFile
-from drkit.sources.k3s.network.cni_settings import cni_patch, is_cni_object, rewrite_manifest_file, with_cni_patch
 from drkit.sources.k3s.network.wireguard import rewrite_mesh
-from drkit.sources.k3s.restore.node_replacement import OldNode, RebuildSettings
-from drkit.sources.k3s.restore.rewrite_config import rewrite_node_config
 from drkit.target.machines import NewNode
 
 

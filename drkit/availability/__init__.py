@@ -1,0 +1,1 @@
+"""How available the cluster is: ``audit/`` reads its settings, and ``drill/`` breaks it on purpose."""

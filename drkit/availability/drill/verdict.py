@@ -1,0 +1,383 @@
+"""The verdict of a drill and the findings behind it, as computed by the judge and shown in reports.
+
+The *judge* (``drkit.availability.drill.judge``) reads the *record*, the file with all observations of a drill. A
+*probe* sends requests at a fixed rate, and each is *due* at its scheduled time. It opens a new connection for each, and
+may send a second *series* over one long-lived connection, its *session*. Its *window* is the longest outage that it may
+have.
+
+Durations are in seconds. Points in time are seconds since the start of the record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from pydantic import Field, computed_field
+
+from drkit.availability.drill.record import PatchSurvival
+from drkit.availability.drill.resolved_scenario import REDUNDANT, drill_name
+from drkit.common.findings import Finding, Severity
+from drkit.common.values import PreciseTimestamp, Value
+
+# The outcomes of a drill.
+PASSED = "passed"
+EXCEEDED = "exceeded"
+"""The cluster missed a requirement, such as the window of a probe."""
+LOST = "lost"
+"""Acknowledged writes are missing."""
+INVALID = "invalid"
+"""The run is inconclusive: its measurements cannot be trusted."""
+
+OUTCOMES = (PASSED, EXCEEDED, INVALID, LOST)
+"""From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
+EXIT_CODES = {PASSED: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}
+
+# The parts into which the judge divides an outage, each named after what the users were waiting for.
+DETECTION = "detection"
+ENDPOINTS = "endpoint removal"
+BALANCER = "load balancer check"
+PROMOTION = "promotion"
+RESCHEDULING = "rescheduling"
+"""Lasts until a lost pod is ready on another node."""
+RECONNECTION = "reconnection"
+OTHER = "not explained"
+REPLICATION = "synchronous replication"
+LEASE = "wait for the primary's Lease"
+RETURN = "return of the node"
+NO_API = "wait for the control plane"
+SERVICE = "wait for the primary's Service"
+"""Lasts from a promotion until the operator has put the new primary behind the Service ``-rw``."""
+PARTS = (
+    DETECTION,
+    ENDPOINTS,
+    BALANCER,
+    PROMOTION,
+    RESCHEDULING,
+    RECONNECTION,
+    OTHER,
+    REPLICATION,
+    LEASE,
+    RETURN,
+    NO_API,
+    SERVICE,
+)
+
+# The setting that determines how long each part takes.
+_SETTINGS = {
+    DETECTION: "node-monitor-grace-period",
+    ENDPOINTS: "readinessProbe",
+    BALANCER: "the health check's interval and retries",
+    PROMOTION: "the operator's placement and --leader-lease-duration",
+    RESCHEDULING: "replicas and tolerationSeconds",
+    RECONNECTION: "the client's timeouts, such as PgBouncer's server_connect_timeout",
+    REPLICATION: "spec.postgresql.synchronous",
+    LEASE: "spec.primaryLease",
+    RETURN: "readinessProbe",
+    NO_API: "an affinity that keeps CoreDNS and applications off the only k3s server",
+    SERVICE: "tolerationSeconds in spec.affinity.tolerations",
+}
+
+_POD_SETTINGS = _SETTINGS | {DETECTION: "readinessProbe and spec.failoverDelay"}
+"""The same for faults on pods. No grace period has to pass if a pod fails on a healthy node."""
+
+
+class OutagePart(Value):
+    """One part of an outage. ``name`` is one of ``PARTS``, and ``evidence`` describes what was observed."""
+
+    name: str
+    started: float
+    ended: float
+    evidence: str = ""
+
+    @property
+    def seconds(self) -> float:
+        return self.ended - self.started
+
+
+class Outage(Value):
+    """A period in which a probe failed.
+
+    Attributes:
+        first_failure: when the first failed request was due.
+        last_failure: when the last failed request was due.
+        first_success: when the first of the successes that ended the outage was due, or when its response arrived if
+            that took more than one interval. None if the outage never ended.
+        seconds: from the first failure to that success, or else to the last request.
+        error: the uncertainty of ``seconds``: the probe interval plus any send delay at the edges.
+        failed: how many of the ``sent`` requests failed, timed out or have an unknown outcome.
+        flapped: how many requests succeeded during the outage.
+        top_errors: the most frequent errors and their counts.
+        unobserved: the seconds at the end in which nothing was sent, because the session was blocked by a request that
+            later failed. The target may have recovered during them.
+    """
+
+    first_failure: float
+    last_failure: float
+    first_success: float | None
+    seconds: float
+    error: float
+    failed: int
+    sent: int
+    flapped: int = 0
+    parts: tuple[OutagePart, ...] = ()
+    top_errors: str = ""
+    unobserved: float = 0.0
+
+    @property
+    def observed_seconds(self) -> float:
+        """The duration without the unobserved end."""
+        return round(self.seconds - self.unobserved, 6)
+
+
+class ProbeSeries(Value):
+    """The results of one probe, either over new connections or over its long-lived session.
+
+    Attributes:
+        every: the interval between requests.
+        window: the longest allowed outage; None if the probe is not judged.
+        unknown: the number of writes that may or may not have been committed.
+        longest: the duration of the longest outage, or 0.
+        beyond: ``longest`` minus ``window``; None if not judged. At least ``every`` if an outage never ended.
+        lateness_p99: the 99th percentile of the send delay.
+        latency_p50: the median time from due to success. A skipped request completes with the next one.
+        skipped: the requests skipped because the session was busy; not included in ``sent``.
+        goal: the window in the scenario file, whether or not it was used.
+        redundancy: whether the probe depends on a workload with only one pod; see ``RequestPath.redundancy``.
+    """
+
+    probe: str
+    kind: str
+    where: str
+    session: bool
+    every: float
+    window: float | None
+    sent: int
+    failed: int
+    unknown: int
+    outages: tuple[Outage, ...]
+    longest: float
+    beyond: float | None
+    lateness_p99: float
+    latency_p50: float
+    latency_p99: float
+    skipped: int = 0
+    goal: float | None = None
+    redundancy: str = REDUNDANT
+
+    @property
+    def needs_baseline(self) -> bool:
+        """Whether the scenario has a goal for the probe, but the run had no window to judge it by."""
+        return self.window is None and self.goal is not None
+
+
+class FaultTimes(Value):
+    """When a fault was sent, acknowledged, observed and reverted; None for a step that is not in the record."""
+
+    fault: str
+    target: str
+    sent: float | None
+    acknowledged: float | None
+    observed: float | None
+    reverted: float | None
+    message: str = ""
+
+
+class Milestone(Value):
+    """A notable event, such as a promotion or a rescheduled pod."""
+
+    kind: str
+    subject: str
+    at: float
+    after: float
+    """Seconds since the preceding fault was sent."""
+
+
+class WriteSummary(Value):
+    """The writes of one probe, compared with the rows found afterwards.
+
+    Attributes:
+        lost: acknowledged rows that are missing everywhere, or on an instance that must have them.
+        missing: the number of missing acknowledged rows per instance.
+        duplicated: rows that exist more than once.
+        unexpected: the number of rows that the probe never tried to write.
+        unknown_committed: how many writes with an unknown outcome were committed.
+        two_primaries: evidence that two PostgreSQL servers were primary at the same time, if any.
+        servers_known: whether any write names the PostgreSQL server that acknowledged it.
+        unchecked: instances that could not be queried, and ``primary`` if no queried instance has that role.
+    """
+
+    probe: str
+    acknowledged: int
+    failed: int
+    unknown: int
+    lost: tuple[int, ...] = ()
+    missing: tuple[tuple[str, int], ...] = ()
+    duplicated: tuple[int, ...] = ()
+    unexpected: int = 0
+    unknown_committed: int = 0
+    two_primaries: str = ""
+    unchecked: tuple[str, ...] = ()
+    servers_known: bool = True
+
+
+class DrillFiles(Value):
+    """The paths of a drill's record and reports."""
+
+    record: Path
+    verdict: Path
+    page: Path
+
+
+class Verdict(Value):
+    """The result of a drill.
+
+    Attributes:
+        outcome: the worst of ``OUTCOMES`` that applies.
+        reasons: why the outcome is not ``PASSED``.
+        outage_reasons: those of the reasons that report an outage beyond its window.
+        failover_reasons: those of the reasons that report a failover which the scenario forbids.
+        notes: remarks that do not affect the outcome.
+        series: in the drill's order, new connections before the session, the control probe last.
+        ledgers: the checked writes, by probe.
+        ended: when the record ends.
+        expect: the drill's expected events.
+        patches: None unless the drill requires ``patches kept``.
+        caveats: the limits of the result that the provider reports.
+        inconclusive: whether the run is invalid, even if lost writes determine the outcome.
+        harmed: whether there were two primaries, or the cluster was not left as it was found.
+        database: the PostgreSQL cluster that was chosen for a scenario that names none.
+    """
+
+    run: str
+    scenario: str
+    title: str
+    cluster: str
+    started: PreciseTimestamp
+    outcome: str = Field(pattern=f"^({'|'.join(OUTCOMES)})$")
+    reasons: tuple[str, ...]
+    outage_reasons: tuple[str, ...] = ()
+    failover_reasons: tuple[str, ...] = ()
+    notes: tuple[str, ...]
+    faults: tuple[FaultTimes, ...]
+    recoveries: tuple[Milestone, ...]
+    series: tuple[ProbeSeries, ...]
+    ledgers: tuple[WriteSummary, ...]
+    ended: float
+    expect: tuple[str, ...] = ()
+    invariants: tuple[str, ...] = ()
+    patches: PatchSurvival | None = None
+    caveats: tuple[str, ...] = ()
+    inconclusive: bool = False
+    harmed: bool = False
+    database: str = ""
+    files: DrillFiles | None = Field(default=None, exclude_if=lambda files: files is None)
+    """Where the reports were just written. The stored verdict leaves it out, so it depends on the record alone."""
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the measured outages can be trusted."""
+        return self.outcome != INVALID and not self.inconclusive
+
+    @property
+    def name(self) -> str:
+        """Such as ``worker-down (shop/main-db)``, or only the scenario if no PostgreSQL cluster was chosen."""
+        return drill_name(self.scenario, self.database)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def cause(self) -> str:
+        """The longest part of the worst outage, and the setting behind it; empty if no outage counts.
+
+        An example is ``detection, 47.3 s; setting: node-monitor-grace-period``.
+        """
+        outage = _worst_outage(self.series)
+        if outage is None:
+            return ""
+        if not outage.parts:
+            return OTHER
+
+        longest = max(outage.parts, key=lambda part: part.seconds)
+        targets_only_pods = all("/" in fault.target for fault in self.faults)  # a pod is namespace/name
+        settings = _POD_SETTINGS if targets_only_pods else _SETTINGS
+
+        setting = settings.get(longest.name)
+        explanation = f"setting: {setting}" if setting else longest.evidence
+        return f"{longest.name}, {longest.seconds:.1f} s; {explanation}"
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def exit_code(self) -> int:
+        return EXIT_CODES[self.outcome]
+
+
+def _worst_outage(all_series: Sequence[ProbeSeries]) -> Outage | None:
+    """Return the longest outage of the series that exceeds its window most, or the longest of all if none does.
+
+    Series without a window or a goal count only if there are no others.
+    """
+    with_limit = [series for series in all_series if series.window is not None or series.goal is not None]
+    candidates = with_limit or all_series
+    with_outages = [series for series in candidates if series.outages]
+    if not with_outages:
+        return None
+
+    largest_excess = max(map(_excess_seconds, with_outages))
+    worst_series = [series for series in with_outages if _excess_seconds(series) == largest_excess]
+
+    outages = [outage for series in worst_series for outage in series.outages]
+    return max(outages, key=lambda outage: outage.seconds)
+
+
+def _excess_seconds(series: ProbeSeries) -> float:
+    return max(series.beyond or 0.0, 0.0)
+
+
+def invalid(text: str) -> Finding:
+    """Return a finding that makes the run inconclusive."""
+    return Finding(code=INVALID, message=text)
+
+
+def exceeded(text: str) -> Finding:
+    """Return a finding that the cluster missed a requirement."""
+    return Finding(code=EXCEEDED, message=text)
+
+
+def lost(text: str) -> Finding:
+    """Return a finding that acknowledged writes are missing."""
+    return Finding(severity=Severity.CRITICAL, code=LOST, message=text)
+
+
+def note(text: str) -> Finding:
+    """Return a finding that does not affect the outcome."""
+    return Finding(severity=Severity.NOTE, code=PASSED, message=text)
+
+
+class CombinedFindings(NamedTuple):
+    """The worst outcome, the messages of all failures (worst first), and the other messages."""
+
+    outcome: str
+    reasons: tuple[str, ...]
+    notes: tuple[str, ...]
+
+
+def combine_findings(findings: Iterable[Finding]) -> CombinedFindings:
+    """Sum up findings whose codes are ``OUTCOMES``. A drill without findings has passed."""
+    worst_first = sorted(findings, key=lambda finding: OUTCOMES.index(finding.code), reverse=True)
+
+    return CombinedFindings(
+        outcome=worst_first[0].code if worst_first else PASSED,
+        reasons=tuple(finding.message for finding in worst_first if finding.is_failure),
+        notes=tuple(finding.message for finding in worst_first if not finding.is_failure),
+    )
+
+
+def format_seconds(seconds: float) -> str:
+    """Format a duration to the millisecond: ``14.2 s``, ``0.05 s``."""
+    return f"{round(seconds, 3):.10g} s"
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a count with its noun: ``1 request``, ``3 requests``."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -1,0 +1,250 @@
+"""What ``--replace``, ``--switch-off`` and ``--old-is-dead`` do to the old cluster.
+
+Two clusters must never write at the same time, so a rebuild *fences* the old one: it makes sure that it is off.
+
+- Without an option, the restore starts only if the old cluster is dead.
+- ``--replace`` powers the old machines off first, and ``--switch-off`` does so once the data is restored.
+- ``--old-is-dead`` skips the step and its checks.
+
+``old_cluster`` weighs the evidence, ``step_order`` decides when to fence, and
+``drkit.target.providers.hetzner.old_servers`` selects the machines and acts on them. The *cutover*, which sends users
+to the new cluster, checks the evidence again.
+"""
+
+from __future__ import annotations
+
+import logging
+from abc import abstractmethod
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from drkit.cluster import health_urls
+from drkit.cluster.kube import kubeconfig
+from drkit.common import process
+from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty
+from drkit.config.health_section import HealthUrl
+from drkit.restore.cutover import old_cluster
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.request import RestoreRequest
+from drkit.steps.results import StepResult
+from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import TargetMachines
+from drkit.target.traffic.moves import TrafficPlan
+
+_log = logging.getLogger(__name__)
+
+
+def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
+    """Probe the health URLs, and return what the user must confirm by typing the cluster's name; empty if nothing.
+
+    Raises:
+        TargetNotEmpty: ``--replace`` alone would power off a cluster that serves its users.
+    """
+    urls = checks if request.replace_servers or request.old_is_dead else ()
+    serving = ", ".join(map(str, health_urls.probe_health_urls(urls)))
+    if serving and not (request.switch_off or request.old_is_dead):
+        raise TargetNotEmpty(
+            f"--replace would power off a cluster that serves its users: {serving} answers; nothing was changed",
+            "to test a restore beside it, use drkit rehearse instead; to give it up, add --switch-off",
+        )
+
+    if request.replace_servers:
+        action = "--replace powers off the old machines before anything is restored"
+    elif request.switch_off:
+        action = "--switch-off powers off the old machines once the data is restored"
+    elif serving:
+        action = f"--old-is-dead moves traffic to the new cluster although {serving} answers"
+    else:
+        return ""
+
+    return f"{action}; data written since the backup will be missing from the new cluster"
+
+
+class FencedCluster(StepResult):
+    """The old machines that are powered off."""
+
+    unmasked = ("powered_off",)
+
+    powered_off: tuple[str, ...] = ()
+
+
+class Fence(Step):
+    """Ensures that the old cluster is off. Even without traffic, it would keep running jobs and backups."""
+
+    action = "fence"
+    title = "check that the old cluster is dead, or power it off"
+    category = StepCategory.TRAFFIC
+    always_run = True
+
+    old_is_dead: bool = False
+    """Only for the title: the option may also be given with ``--resume``."""
+
+    def describe(self) -> str:
+        return "skip fencing (--old-is-dead)" if self.old_is_dead else self.title
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        if context.request.old_is_dead:
+            return
+
+        # The new cluster's cloud controller takes over a load balancer that it manages as soon as it starts. That is
+        # before this step, unless --replace puts the step first.
+        must_be_off = _has_managed_balancer(context) and not context.request.replace_servers
+        _require_fenceable(context, probe_old_cluster(context), must_be_off=must_be_off)
+
+    def reason_to_wait(self, call: StepCall) -> str:
+        # While volumes still load, an empty answer lets the step start. Without --switch-off that is safe, because
+        # the old cluster is dead already.
+        if call.context.request.powers_off_after_loading:
+            return "--switch-off lets the old cluster run until all data is restored"
+        return ""
+
+    def run(self, call: StepCall) -> FencedCluster:
+        if call.context.request.old_is_dead:
+            call.note("the old cluster was not checked or fenced (--old-is-dead)")
+            return FencedCluster(skipped=True)
+
+        # Check before powering anything off: partial fencing would leave users without any working cluster.
+        state = probe_old_cluster(call.context, again=True)
+        _require_fenceable(call.context, state)
+
+        infrastructure = call.context.shared(Infrastructure)
+        try:
+            fenced = infrastructure.provider.fence(infrastructure.desired)
+        except ProviderFailed as error:
+            error.hint = f"{error.hint}; {old_cluster.OLD_IS_DEAD_HINT}" if error.hint else old_cluster.OLD_IS_DEAD_HINT
+            raise
+
+        for endpoint in old_cluster.probe_endpoints(state.responding):
+            call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
+
+        return FencedCluster(powered_off=tuple(server.name for server in fenced if server.exists and server.off))
+
+
+class MovedTraffic(StepResult):
+    """The addresses at which users reach the new cluster."""
+
+    addresses: tuple[str, ...] = ()
+    is_new_entry: bool = False
+    """The addresses are those of a newly created load balancer, to which no DNS record points yet."""
+
+
+class CutoverStep(Step):
+    """A step that sends users to the new cluster. It fails if the old one has come back since it was fenced."""
+
+    category = StepCategory.TRAFFIC
+
+    def run(self, call: StepCall) -> MovedTraffic:
+        if not call.context.request.old_is_dead:
+            fenced = [name for result in call.context.results_of(FencedCluster) for name in result.powered_off]
+            if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(call.context, again=True), fenced):
+                raise PreflightFailed(blocker.message, blocker.hint)
+
+        return self.move_traffic(call)
+
+    @abstractmethod
+    def move_traffic(self, call: StepCall) -> MovedTraffic: ...
+
+
+def _require_fenceable(
+    context: RestoreContext, state: old_cluster.OldClusterState, *, must_be_off: bool = False
+) -> None:
+    """Raise ``PreflightFailed`` unless the old cluster is dead or may be powered off."""
+    may_switch_off = context.request.replace_servers or context.request.switch_off
+    if blocker := old_cluster.find_restore_blocker(state, may_switch_off=may_switch_off, must_be_off=must_be_off):
+        raise PreflightFailed(blocker.message, blocker.hint)
+
+
+def probe_old_cluster(context: RestoreContext, *, again: bool = False) -> old_cluster.OldClusterState:
+    """Collect evidence about the old cluster without changing anything. New machines may have reused its addresses.
+
+    Args:
+        again: this attempt has probed before. Machines that the provider has deleted cannot have come back since.
+    """
+    infrastructure = context.shared(Infrastructure)
+    servers = infrastructure.provider.old_machine_statuses(infrastructure.desired)
+    checks = _conclusive_health_urls(context)
+    new_addresses = _new_addresses(context)
+
+    endpoints = _old_endpoints(context)
+    address_reused = any(endpoint.addresses & new_addresses for endpoint in endpoints)
+
+    deleted = {server.name for server in servers if server.off and not server.exists}
+    are_deleted = bool(servers) and len(deleted) == len(servers)
+    if again and are_deleted:
+        endpoints = tuple(endpoint for endpoint in endpoints if endpoint.node not in deleted)
+
+    urls = [check for check in checks if not _may_have_moved(context, check)]
+    if _may_have_traffic(context, address_reused=address_reused):
+        _log.info("not probing the health URLs for the old cluster: the new one may answer them already")
+        urls = []
+
+    # A dead cluster lets both kinds of probe run into their timeouts.
+    with process.thread_pool(1, "old-cluster") as pool:
+        answers = pool.submit(health_urls.probe_health_urls, urls)
+        probed = old_cluster.probe_machines(
+            endpoints, new_addresses, has_health_urls=bool(checks), are_deleted=are_deleted
+        )
+        serving = tuple(answer for answer in answers.result() if answer.address not in new_addresses)
+
+    return replace(probed, servers=servers, serving=serving)
+
+
+def _old_endpoints(context: RestoreContext) -> tuple[old_cluster.OldEndpoint, ...]:
+    cluster = context.config.cluster
+
+    api_url = ""
+    if isinstance(cluster.kubeconfig, Path) and cluster.kubeconfig.exists():
+        api_url = kubeconfig.load_kubeconfig(cluster.kubeconfig).server
+
+    return old_cluster.list_old_endpoints(cluster, api_url, context.topology, old_cluster.resolve_host)
+
+
+def traffic_plan(context: RestoreContext) -> TrafficPlan:
+    """Return how each public name moves. Steps get it through ``context.shared``."""
+    return TrafficPlan(context.topology, context.target)
+
+
+def _conclusive_health_urls(context: RestoreContext) -> list[HealthUrl]:
+    """Return the health URLs whose answer is a sign of life. A proxy redirects to its login without any cluster."""
+    moves = context.shared(traffic_plan).moves
+    from_proxy = {name for name, planned in moves.items() if planned.may_be_answered_by_proxy}
+    return [check for check in context.config.health if check.host not in from_proxy]
+
+
+def _may_have_moved(context: RestoreContext, check: HealthUrl) -> bool:
+    """Return whether the new cluster's own pods may have taken a URL over, as a tunnel does after the fence."""
+    planned = context.shared(traffic_plan).moves.get(check.host)
+    return planned is not None and planned.arrives_unaided and Fence().id in context.results
+
+
+def _new_addresses(context: RestoreContext) -> set[str]:
+    """Return the host names and addresses of the new machines, and of the load balancer once it has moved."""
+    infrastructure = context.shared(Infrastructure)
+    hosts = set(infrastructure.provider.machine_addresses(infrastructure.desired))
+    hosts.update(context.shared(TargetMachines).addresses())
+    for cutover in context.results_of(MovedTraffic):
+        hosts.update(cutover.addresses)
+
+    return {address for host in hosts for address in old_cluster.resolve_host(host)}
+
+
+def _may_have_traffic(context: RestoreContext, *, address_reused: bool) -> bool:
+    """Return whether the new cluster may answer the health URLs already, at an old address or through a CDN."""
+    started = [step for step in context.plan.steps if step.id in context.started or step.id in context.results]
+    for step in started:
+        result = context.results.get(step.id)
+        is_unknown_to_users = isinstance(result, MovedTraffic) and result.is_new_entry
+        if isinstance(step, CutoverStep) and not is_unknown_to_users:
+            return True
+
+    inherits_address = (
+        address_reused or context.shared(Infrastructure).desired.replace or _has_managed_balancer(context)
+    )
+    return inherits_address and any(step.starts_pods for step in started)
+
+
+def _has_managed_balancer(context: RestoreContext) -> bool:
+    """Return whether the new cluster's cloud controller takes over the load balancer as soon as it starts."""
+    return any(balancer.service_uid for balancer in context.shared(Infrastructure).desired.balancers)

@@ -1,0 +1,65 @@
+"""The sources for the volumes and the database servers that the inventory has found."""
+
+from __future__ import annotations
+
+from drkit.cluster.kube.api import KubeClient
+from drkit.common.errors import SourceFailed
+from drkit.sources.commands.source import CommandSource
+from drkit.sources.interfaces.source import Source, UnavailableSource
+from drkit.sources.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.inventory.record import last_inventory
+from drkit.sources.inventory.run import current_inventory, known_databases
+from drkit.sources.postgres.cnpg_databases import cnpg_sources
+from drkit.sources.postgres.pod_databases import pod_sources
+from drkit.sources.volumes.source import KIND, ClaimSource
+
+
+def sources_in_cluster(kind: str, call: DiscoveryCall, api: KubeClient) -> list[Source]:
+    """Return the sources of one kind. Those of ``database`` include the ``globals`` of each server."""
+    match kind:
+        case "volumes":
+            return volume_sources(call)
+        case "command":
+            return [CommandSource(entry, api, call.config.cluster.vaults) for entry in known_databases(call).commands]
+        case "database":
+            known = known_databases(call)
+            in_pods = pod_sources(call.config, api, known.postgres)
+            return [*cnpg_sources(call.config, api, known.skipped_clusters), *in_pods]
+        case _:
+            return []
+
+
+def volume_sources(call: DiscoveryCall) -> list[Source]:
+    """Return a source for each volume. If the cluster cannot be listed, those of the last backup fail and say why."""
+    try:
+        return list(claim_sources(call))
+    except SourceFailed as error:
+        last = last_inventory(call.config).read()
+        if last is None:
+            return [UnavailableSource(KIND, error, call.config.default_data_vaults)]
+
+        return [UnavailableSource(f"{KIND}/{volume}", error, vaults) for volume, vaults in last.volumes.items()]
+
+
+def claim_sources(call: DiscoveryCall) -> list[ClaimSource]:
+    """Return a source for each volume that is backed up, or raise ``SourceFailed``."""
+    api = call.require_api("volumes: backing up volumes")
+    inventory = current_inventory(call)
+    nodes = {node.name: node for node in call.nodes}
+
+    return [
+        ClaimSource(
+            volume.ref,
+            api,
+            nodes.get,
+            host=volume.host,
+            vaults=volume.options.vaults,
+            exclude=volume.options.exclude,
+            hooks=volume.options.hooks,
+            dumps=inventory.dumps_in(volume.ref),
+            stop=volume.options.stop,
+            may_fill_vault=volume.options.is_named,
+        )
+        for volume in inventory.volumes
+        if volume.is_backed_up
+    ]

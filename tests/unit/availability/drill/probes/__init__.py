@@ -1,0 +1,1 @@
+"""Unit tests of ``drkit.availability.drill.probes``."""

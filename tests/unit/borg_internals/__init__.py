@@ -1,1 +1,0 @@
-"""Tests of ``drkit.borg_internals``."""

@@ -1,0 +1,1 @@
+"""Tests of ``drkit.target.traffic``."""

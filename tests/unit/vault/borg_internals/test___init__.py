@@ -1,0 +1,1 @@
+"""Tests of ``drkit.vault.borg_internals``."""
