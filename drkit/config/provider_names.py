@@ -11,7 +11,7 @@ from importlib.metadata import entry_points
 from pydantic import AfterValidator
 
 BUILT_IN_PROVIDERS = ("hetzner", "ssh")
-PROVIDER_ENTRY_POINTS = "drkit.target.providers"
+PROVIDER_ENTRY_POINTS = "drkit.providers"
 """The group of entry points in which other packages register their providers."""
 
 

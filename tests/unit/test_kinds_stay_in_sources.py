@@ -9,7 +9,10 @@ from drkit.sources.interfaces.source_kind import SourceKind
 from drkit.sources.kinds import KINDS
 from tests.support import ROOT
 
-MAY_NAME_A_KIND = ("sources/", "api/", "cli/", "web/", "setup/", "service/", "audit/", "drill/", "browse/")
+MAY_NAME_A_KIND = (
+    *("sources/", "api/", "cli/", "setup/", "service/", "availability/", "backup/browse/"),
+    *("restore/gitops/", "restore/rebuild/", "restore/refill/", "restore/undo/", "target/gate/"),
+)
 
 NAMED_BY_THE_USER = {
     ("config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
@@ -17,7 +20,7 @@ NAMED_BY_THE_USER = {
 }
 OTHER_MEANINGS = {
     ("config/model.py", "volumes"): "a key of drkit.yaml",
-    ("providers/", "volumes"): "Hetzner's block storage",
+    ("target/providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
     ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",
     ("target/providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",

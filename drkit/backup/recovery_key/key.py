@@ -196,7 +196,7 @@ def parse_key(text: str, origin: str) -> RecoveryKey:
 
 
 def record_file(config_file: Path) -> Path:
-    """Return the file of a configuration's ``KeyRecord``: ``drkit.backup.recovery_key.json`` for ``drkit.yaml``."""
+    """Return the file of a configuration's ``KeyRecord``: ``drkit.recovery.json`` for ``drkit.yaml``."""
     if own_component():
         return config_file.parent / KEYS_DIRECTORY / RECOVERY_RECORD_KEY
     return config_file.resolve().with_suffix(".recovery.json")

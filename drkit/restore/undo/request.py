@@ -55,7 +55,7 @@ def as_live_request(request: RestoreRequest) -> RestoreRequest:
     if request.new_name and not (is_one_source and find_kind(first).restorer.restores_beside):
         raise UsageError(
             "--as needs one PostgreSQL database or table",
-            "copy objects and their data with: drkit restore --to here --only NAMESPACE --namespace OLD=NEW",
+            "clone objects and their data with: drkit restore --to here --only NAMESPACE --namespace OLD=NEW",
         )
 
     return request.replace(target=LIVE_TARGET)

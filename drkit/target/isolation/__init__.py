@@ -6,7 +6,7 @@ A *rehearsal* has machines of its own. Each one gets nftables rules and the *sen
 - ``sentry/`` lets the container runtime and drkit out, answers the pods' lookups, and records what was blocked.
 - ``machines.py`` puts both on a machine, and ``attempts.py`` turns the records into a list for each workload.
 
-A *copy* of a namespace runs on the live nodes, so it gets only a NetworkPolicy: ``namespace_policy.py``.
+A *clone* of a namespace runs on the live nodes, so it gets only a NetworkPolicy: ``namespace_policy.py``.
 
 ``proof.py`` lets test pods (``probe_pods.py``) try to get out of either. ``docs/design/isolation.md`` has the reasons.
 """

@@ -1,4 +1,4 @@
-"""Providers that other packages add through the entry point group ``drkit.target.providers``."""
+"""Providers that other packages add through the entry point group ``drkit.providers``."""
 
 from __future__ import annotations
 

@@ -142,8 +142,8 @@ def test_copy_does_not_wait_for_an_owner_that_is_left_out(site: ClusterSite) -> 
         work.run("apply")
         work.run("owners")
         changed, left_out = work.texts("warning")
-    assert changed.startswith("changed in the copy: Secret shop/web: its owner (SealedSecret, Bundle) is not copied")
-    assert left_out.startswith("not copied: SealedSecret shop/web: ")
+    assert changed.startswith("changed in the clone: Secret shop/web: its owner (SealedSecret, Bundle) is not cloned")
+    assert left_out.startswith("not cloned: SealedSecret shop/web: ")
     secret = metadata_of(site.api, SECRETS)
     assert (secret["namespace"], metadata_of(site.api, SEALED)["namespace"]) == ("copy", "shop")
     assert "ownerReferences" not in secret

@@ -56,12 +56,11 @@ def test_lost_node_port_makes_a_rebuild_partial(site: ClusterSite) -> None:
 def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
     site: ClusterSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def create_without_an_operator(*_: object) -> bool:
+    def create_without_an_operator(*_: object) -> None:
         add(site.api, CLUSTERS, "db")
         site.api.objects[CLUSTERS.path][0]["spec"] = {"instances": 1}
-        return False
 
-    monkeypatch.setattr("drkit.sources.postgres.restore.cnpg_step.create_or_clone", create_without_an_operator)
+    monkeypatch.setattr("drkit.sources.postgres.restore.cnpg_step.create_cluster", create_without_an_operator)
     poolers = resource("poolers", "Pooler", CLUSTERS.group)
     site.api.resources.append(poolers)
     site.api.stale["example.com/v1"] = "no endpoints"

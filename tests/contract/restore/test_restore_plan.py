@@ -314,7 +314,7 @@ def test_plan_of_a_copy_names_what_differs_from_the_original(cli: RestoreCli) ->
     )
     isolation, warning = json.loads(result.stdout)["plan"]["warnings"]
     assert "network policy" in isolation
-    assert warning.startswith("changed in the copy: Cluster postgres/main-db: ")
+    assert warning.startswith("changed in the clone: Cluster postgres/main-db: ")
 
 
 @pytest.mark.parametrize(

@@ -134,7 +134,7 @@ class Owner:
         logins = self.box.directory / "authorized_keys"
         options, _, _ = logins.read_text().partition(" ssh-")
         logins.write_text(f"{logins.read_text()}\n{options} {self.recovery_login}\n")
-        (self.site.path / "drkit.backup.recovery_key.next").write_text(self.secrets["the recovery key"])
+        (self.site.path / "drkit.recovery.next").write_text(self.secrets["the recovery key"])
 
         self.site.run(*CREATE_KEY)
         return take_recovery_key(self.site.path, self.key_directory)

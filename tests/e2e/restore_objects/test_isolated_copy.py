@@ -85,7 +85,7 @@ def test_not_even_the_first_packet_leaves_a_copy(lab: dict[str, Any], site: Site
 
     kubectl("create -f -", APPLICATION.substitute(image=image, host=host, port=port).replace("mailer", "mailer-open"))
     refused = site.run("restore", "--to=here", "--only=manifests/mailer", "--namespace=mailer=mailer-open", expect=None)
-    assert "mailer-open/open could open the copy" in refused.err
+    assert "mailer-open/open could open the clone" in refused.err
 
 
 def back_up_objects(site: Site, lab: dict[str, Any]) -> None:

@@ -56,6 +56,6 @@ def test_uninstalling_in_the_copy_leaves_the_original_intact(tmp_path: Path) -> 
             assert cluster.api.get(f"/api/v1/namespaces/{namespace}/configmaps/web")
         assert fields.text(cluster.api.get("/api/v1/namespaces/copy/services/web"), "spec", "type") == "ClusterIP"
 
-    assert changed.startswith("changed in the copy: Service shop/web: removed its load balancer")
-    assert left_out.startswith("not copied: Secret shop/sh.helm.release.v1.web.v1: ")
+    assert changed.startswith("changed in the clone: Service shop/web: removed its load balancer")
+    assert left_out.startswith("not cloned: Secret shop/sh.helm.release.v1.web.v1: ")
     assert result.differing_objects == 2

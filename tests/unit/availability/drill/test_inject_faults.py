@@ -82,7 +82,7 @@ def test_second_fault_is_timed_from_the_first(tmp_path: Path) -> None:
 
 def test_failed_revert_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The safety checks did not approve two servers being down at once."""
-    monkeypatch.setattr("drkit.availability.drill.inject_faults._RECOVERY_SECONDS", 0.2)
+    monkeypatch.setattr("drkit.availability.drill.inject_faults._HEALING_SECONDS", 0.2)
     second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
     recorder = Recorder(tmp_path / "record", 0.0)
     injector = FaultInjector(
@@ -96,7 +96,7 @@ def test_failed_revert_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_unrecovered_node_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Losing a second server could cost etcd its quorum."""
-    monkeypatch.setattr("drkit.availability.drill.inject_faults._RECOVERY_SECONDS", 2.0)
+    monkeypatch.setattr("drkit.availability.drill.inject_faults._HEALING_SECONDS", 2.0)
     problems = [health_problem("node w1", "is not a voting member of etcd")]
     second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
     recorder = Recorder(tmp_path / "record", 0.0)
@@ -110,7 +110,7 @@ def test_unrecovered_node_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.
 def test_unrecovered_node_is_detected_during_another_long_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.availability.drill.inject_faults._RECOVERY_SECONDS", 2.0)
+    monkeypatch.setattr("drkit.availability.drill.inject_faults._HEALING_SECONDS", 2.0)
     problems = [health_problem("node w0", "is not ready"), health_problem("node w1", "is not a voting member of etcd")]
     injections = [
         Injection(fault="k3s-stop", target="w0", after=0, duration=600),

@@ -28,7 +28,7 @@ from drkit.vault.borg_internals.required_names import (
 )
 from tests.support import ROOT
 
-PACKAGE = sorted((ROOT / "drkit/borg_internals").glob("*.py"))
+PACKAGE = sorted((ROOT / "drkit/vault/borg_internals").glob("*.py"))
 AGENT_PACKAGE = sorted((ROOT / "drkit/sources/volumes/agent").glob("*.py"))
 REQUIRED = (*GUARD, *AGENT, *AGENT_BACKUP)
 OF_PYTHON = {"__name__", "__self__"}
