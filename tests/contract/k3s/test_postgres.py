@@ -16,7 +16,7 @@ from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 PASSWORD = "of-the-database"
 DATABASE = "/var/lib/rancher/k3s/server/db"

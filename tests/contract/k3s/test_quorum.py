@@ -12,7 +12,7 @@ from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, power_on, run_in_parallel, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 NAMES = ("srv1", "srv2", "srv3")
 AGENT = "w1"

@@ -11,7 +11,7 @@ from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 _HEARTBEAT_SECONDS = 15.0
 """A kubelet renews its lease every 10 s (Kubernetes, "Nodes")."""

@@ -65,7 +65,7 @@ def test_installation_and_quick_start(machine: AdminMachine) -> None:
     assert total.strip() == "5050"
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_demo_without_root_and_without_docker(machine: AdminMachine) -> None:
     assert "with git, make and python3" in document("README.md").text
     machine.type("sudo apt install git make python3", [SUDO])

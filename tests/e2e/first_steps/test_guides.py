@@ -250,6 +250,7 @@ def test_point_in_time_recovery(cluster_owner: Reader, workload: Lab) -> None:
         psql("select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name like 'drkit%'")
 
 
+@pytest.mark.release
 def test_lab(lab_owner: Reader, lab_user: LabUser, docker_engine: DockerClient) -> None:
     """The example removes its lab, so it cannot use the shared one. It runs first, to have the machine alone."""
     name = f"{lab_user.prefix}-guide"

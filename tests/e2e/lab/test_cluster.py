@@ -11,7 +11,7 @@ import pytest
 from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 

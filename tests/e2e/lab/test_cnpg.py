@@ -28,7 +28,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.stages import not_applicable
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 

@@ -24,7 +24,7 @@ from tests.support.lab.lab_commands import LabUser
 from tests.support.lab.node_access import connect_node
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours]
+pytestmark = [pytest.mark.docker, pytest.mark.release]
 
 TARGET_NODE = "agent-1"
 

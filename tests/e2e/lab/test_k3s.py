@@ -22,7 +22,7 @@ from drkit_lab.k3s import standin_build
 from tests.support.lab.docker_containers import labeled_container
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 

@@ -18,7 +18,7 @@ from drkit_lab.lifecycle import parse_heartbeats
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh, wait_for_lab_command
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 

@@ -17,7 +17,7 @@ from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 PORT = 18080

@@ -35,7 +35,7 @@ from tests.support.lab.traffic import fetch_page, lab_inventory, resolve_name
 from tests.support.partial_topology import as_topology
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours]
+pytestmark = [pytest.mark.docker, pytest.mark.release]
 
 TOKEN = "a-token-for-tests"
 PAGE = "drkit lab provider test"

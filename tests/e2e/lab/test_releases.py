@@ -29,7 +29,7 @@ from drkit_lab.workload import artifacts
 from tests.support.lab.image_mirror import Mirror, serving
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 REPORTER = PlainReporter()
 _MULTICALL = """\

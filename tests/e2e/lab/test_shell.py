@@ -15,7 +15,7 @@ from tests.support.runbooks import pages
 from tests.support.site import DRKIT
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 def type_commands(user: LabUser, lab: str, *commands: str) -> str:

@@ -16,7 +16,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS, run_ssh
 from tests.support.site import BORG, PASSPHRASE, Site
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 

@@ -11,7 +11,7 @@ import pytest
 from tests.support import ROOT
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 def test_acceptance_passes_in_the_lab(lab_user: LabUser, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.site import finish
 from tests.support.user_tests import start_pytest
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 _LAST_LINE_OF_FIXTURE = "        yield lab.config\n"
 _USE_THE_LAB = """\

@@ -40,7 +40,7 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     record_testsuite_property("seconds of a restore", report["rto_seconds"])
 
 
-@pytest.mark.hours  # in CI, test_chart_life restores a cluster from its WAL in mode etcd
+@pytest.mark.release  # in CI, test_chart_life restores a cluster from its WAL in mode etcd
 def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
     name = f"{lab_user.prefix}-minute"
     try:

@@ -12,7 +12,7 @@ from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, Result, docker, paused_nodes, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 SNAPSHOT = "/var/lib/rancher/snapshot"
 TOKEN_FILE = "/var/lib/rancher/k3s/server/token"

@@ -8,7 +8,7 @@ from tests.support.k3s.cluster import SECRET
 from tests.support.k3s.nodes import CONFIG, Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 def test_token_contains_the_ca_hash_and_is_private(server: Node) -> None:

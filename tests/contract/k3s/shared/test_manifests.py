@@ -9,7 +9,7 @@ import pytest
 from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 def test_manifests_are_deployed_unless_skipped(server: Node) -> None:

@@ -11,7 +11,7 @@ from tests.support.k3s.nodes import Node
 from tests.support.stages import not_applicable
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 def test_nodes_have_roles_labels_taints_and_ranges(server: Node) -> None:

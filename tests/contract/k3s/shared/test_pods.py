@@ -15,7 +15,7 @@ from tests.support.k3s.cluster import (
 from tests.support.k3s.nodes import Node, power_on, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 def test_pods_reach_each_other_by_name_across_nodes(server_with_pods: Node) -> None:

@@ -10,7 +10,7 @@ from tests.support.k3s.cluster import OLD_SNAPSHOTS, SNAPSHOTS
 from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 def test_on_demand_snapshot_is_private_listed_and_deletable(server: Node) -> None:
