@@ -252,6 +252,7 @@ def assert_used_machine_is_refused(work: SteppedRestore, login: Login, alive: No
         assert not alive.run("test", "-e", install_k3s.MARKER_PATH).succeeded
 
 
+@pytest.mark.release
 def test_external_postgresql_is_restored_despite_interruptions(
     machines: Machines, login: Login, tmp_path: Path, docker_engine: DockerClient
 ) -> None:

@@ -16,7 +16,7 @@ from tests.support.k3s.restored_machines import boot_machines, count_ready_pods,
 from tests.support.k3s.stepped_restore import Login, back_up
 from tests.support.streams import read
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 TOKEN = "/var/lib/rancher/k3s/server/token"
 # No cloud controller runs here to remove the taint of nodes with an external cloud provider.

@@ -152,7 +152,7 @@ def test_mirror_is_not_trusted(ensure: Ensure, mirror: Path, monkeypatch: pytest
         ensure()
 
 
-@pytest.mark.hours
+@pytest.mark.release
 @pytest.mark.alone
 @pytest.mark.timeout(1800)
 def test_volume_is_backed_up_and_restored_by_the_other_architecture(

@@ -285,6 +285,7 @@ def sqlite_lab(lab_user: LabUser) -> Iterator[Lab]:
     lab_user.run("down", name=name)
 
 
+@pytest.mark.release
 def test_sqlite_is_copied_consistently_while_in_use(sqlite_lab: Lab, tmp_path: Path) -> None:
     assert kubectl(sqlite_lab, "create", "configmap", "written").status == 0
     with connect_node(sqlite_lab, "server-1") as node:
@@ -300,6 +301,7 @@ def test_sqlite_is_copied_consistently_while_in_use(sqlite_lab: Lab, tmp_path: P
         )
 
 
+@pytest.mark.release
 def test_sigkill_leaves_no_sqlite_copy_on_the_server(sqlite_lab: Lab) -> None:
     with connect_node(sqlite_lab, "server-1") as node:
         kill_backup_when(sqlite_lab, lambda: [name for name in find_leftovers(node) if "state.db.drkit" in name])
@@ -320,6 +322,7 @@ def clients(postgres_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Path
     return postgres_clients.unpack(postgres_lab["nodes"][0]["container"], tmp_path_factory.mktemp("clients"))
 
 
+@pytest.mark.release
 def test_external_postgresql_is_dumped_with_row_counts(postgres_lab: Lab, clients: Path) -> None:
     with connect_node(postgres_lab, "server-1") as node:
         content, details = read_source(DatastoreSource((node,), "postgres", (clients,)))

@@ -19,6 +19,7 @@ from drkit_lab.ports import free_port
 from tests.support import ROOT
 from tests.support.installation import AUTHORITIES, build_image
 from tests.support.site import Site, finish
+from tests.support.stages import variants
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(7200)]
@@ -55,7 +56,7 @@ subprocess.run([programs / server, "--version"], check=True)
 """
 
 
-@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+@pytest.mark.parametrize("machine", variants(["x86_64", "aarch64"], in_ci=[platform.machine()], others="release"))
 def test_database_is_backed_up_verified_and_restored_in_the_image(machine: str) -> None:
     output = subprocess.check_output([ROOT / "tools/check-image", build_image(machine)], text=True)
     assert f"passed on {machine} as user 10001" in output
@@ -79,6 +80,7 @@ def test_server_is_downloaded_with_the_restrictions_of_a_pod(server: str, series
     assert f"{series}." in version
 
 
+@pytest.mark.release
 def test_image_has_every_postgresql_that_its_base_offers() -> None:
     """Debian 12's packages add PostgreSQL 15."""
     engine = connect()
@@ -110,6 +112,7 @@ def foreign_server() -> Iterator[tuple[str, Any]]:
         container.remove(force=True)
 
 
+@pytest.mark.release
 def test_wal_of_the_other_architecture_is_recovered(foreign_server: tuple[str, Any], site: Site) -> None:
     address, container = foreign_server
     site.write({"shop": "postgres"}, targets={"shop": "restored"})

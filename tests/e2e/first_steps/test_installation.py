@@ -86,6 +86,7 @@ def back_up_and_restore(machine: AdminMachine, shop: Site) -> None:
 
 @pytest.mark.docker
 @pytest.mark.parametrize("system", ["bookworm", "bullseye", FOREIGN])
+@pytest.mark.release
 def test_from_a_clone(docker_engine: DockerClient, shop: Site, system: str) -> None:
     with start_system(docker_engine, build_system(system)) as machine:
         machine.write("clone.tar", archive_checkout())
@@ -96,6 +97,7 @@ def test_from_a_clone(docker_engine: DockerClient, shop: Site, system: str) -> N
 
 
 @pytest.mark.docker
+@pytest.mark.release
 def test_from_the_archive_without_python(docker_engine: DockerClient, shop: Site) -> None:
     architecture = oci_architecture(platform.machine())
     subprocess.run([ROOT / "tools/dist", f"linux-{architecture}"], check=True)
@@ -119,6 +121,7 @@ def test_from_the_archive_without_python(docker_engine: DockerClient, shop: Site
 
 @pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14"])
 @pytest.mark.parametrize("tool", ["uv", "pipx"])
+@pytest.mark.release
 def test_with_a_python_tool(shop: Site, tmp_path: Path, tool: str, version: str) -> None:
     python = ensure_conda_environment(f"python-{version}", [f"python {version}.*"]) / "bin/python"
     tools = ensure_conda_environment(tool, [tool]) / "bin"

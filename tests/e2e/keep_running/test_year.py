@@ -50,7 +50,7 @@ def test_eventful_days_need_no_attention() -> None:
     live_through("few-days")
 
 
-@pytest.mark.hours
+@pytest.mark.release
 @pytest.mark.timeout(5 * 3600)
 def test_year_needs_no_attention() -> None:
     live_through("year")

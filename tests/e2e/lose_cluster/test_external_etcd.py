@@ -38,7 +38,7 @@ from tests.support.lab.small_clusters import (
 from tests.support.site import DRKIT, CommandResult, Site
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 HOSTS = ("etcd-1", "etcd-2", "etcd-3")
 PKI = "/etc/pki-of-etcd"

@@ -38,7 +38,7 @@ from tests.support.lab.small_clusters import TARGET, RestoredCluster, SmallClust
 from tests.support.site import Site
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 API = 6443
 KUBELET = 10250

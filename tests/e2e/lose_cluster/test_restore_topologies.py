@@ -31,6 +31,7 @@ from tests.support.site import Site
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
+@pytest.mark.release
 def test_sqlite_cluster_is_restored_with_the_lab_provider(
     lab_user: LabUser, docker_engine: DockerClient, site: Site
 ) -> None:
@@ -54,6 +55,7 @@ def test_sqlite_cluster_is_restored_with_the_lab_provider(
         assert running.read_dns(dns).records[name] == [cluster.lab["load_balancer"]["address"]]
 
 
+@pytest.mark.release
 def test_servers_sharing_a_postgresql_datastore_are_restored_once_it_is_empty(
     lab_user: LabUser, docker_engine: DockerClient, site: Site
 ) -> None:
@@ -83,6 +85,7 @@ CONFIG = "/etc/rancher/k3s/config.yaml"
 MIRRORS = "mirrors:\n  registry.example:\n    endpoint: ['http://{address}:5000']\n"
 
 
+@pytest.mark.release
 def test_network_options_registries_and_labels_are_adapted_to_the_new_nodes(
     lab_user: LabUser, docker_engine: DockerClient, site: Site
 ) -> None:

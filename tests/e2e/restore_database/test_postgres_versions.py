@@ -26,7 +26,7 @@ _DIFFER_BY_VERSION = (
     "unqualified_function_call",
 )
 _MATRIX = [
-    pytest.param(major, case, marks=() if case in _DIFFER_BY_VERSION else pytest.mark.hours)
+    pytest.param(major, case, marks=() if case in _DIFFER_BY_VERSION else pytest.mark.release)
     for major in (OLDEST, NEWEST)
     for case in cases_for(major)
 ]
@@ -58,7 +58,7 @@ def test_hard_dump_is_restored(servers: Servers, tmp_path: Path, major: int, cas
     assert_restored(case, source, target, tmp_path, route="dsn", exists=False)
 
 
-@pytest.mark.hours
+@pytest.mark.release
 @pytest.mark.parametrize(("major", "case"), [(OLDEST, "unqualified_function_call"), (NEWEST, "new_in_18")])
 def test_case_is_verified_and_restored_in_a_pod(servers: Servers, tmp_path: Path, major: int, case: str) -> None:
     source, target = servers[major]
@@ -76,7 +76,7 @@ def test_functions_that_need_a_search_path_load_into_a_newer_version(servers: Se
     assert target.sql("table slugs") == [("a-b",)]
 
 
-@pytest.mark.hours
+@pytest.mark.release
 @pytest.mark.parametrize("major", [OLDEST, NEWEST])
 def test_undo_from_the_wal_and_from_a_dump(lab_directory: Path, tmp_path: Path, major: int) -> None:
     undo = ("undo", "database/shop", "--confirm", "shop")
