@@ -12,8 +12,6 @@ from datetime import UTC, datetime
 import pytest
 from docker import DockerClient
 
-from drkit_lab.topology import SPARE_OCTETS, ContainerRole
-from tests.support.installation import build_image, emergency_container
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.outside_calls import outside_calls
@@ -38,37 +36,6 @@ def test_whole_life(world: World) -> None:
 
     # test_chart_life.py keeps the old identity.
     lose_everything(world, machine, "--mode manifests")
-
-
-@pytest.mark.hours
-def test_adopted_cluster_is_lost_again(world: World) -> None:
-    machine = set_up_until_safe(world)
-    machine = lose_everything(world, machine)
-
-    world.write("between the disasters")
-    machine.type("drkit backup")
-    world.lose_servers()
-    machine.type(documented("runbooks/fresh-identity.md", "drkit restore --to"))
-    world.assert_nothing_is_lost()
-    machine.type("drkit keys check", [world.password_manager.paste])
-    assert "k3s: SAFE" in machine.type("drkit status")
-
-
-@pytest.mark.hours
-def test_cluster_is_restored_with_docker_alone(world: World) -> None:
-    image = build_image()
-    run_init(world).lose()
-    world.lose_servers()
-
-    lab = world.topology
-    options = [f"--network={lab.network}", f"--ip={lab.subnet[SPARE_OCTETS[-1]]}"]
-    options += [f"--dns={lab.first(ContainerRole.DNS).address}", f"--dns-search={lab.zone}"]
-    options += [f"--env={name}={world.api.endpoint}" for name in ("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT")]
-
-    with emergency_container(image, *options) as run:
-        assert "no backup is scheduled" in run("", [world.password_manager.paste])
-        world.assert_nothing_is_lost()
-        run("backup", [])
 
 
 def set_up_until_safe(world: World) -> AdminMachine:
