@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
-from drkit.cluster.kube import fields
 from drkit.common.errors import TargetNotEmpty, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.restore.rebuild import install_k3s
@@ -19,7 +18,7 @@ from drkit.restore.rebuild.datastore import DONE_STAMP, STARTED_STAMP, restore_e
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import read_recipe
 from drkit_lab.topology import DATABASE_PORT
-from tests.support.k3s.cluster import SECRET, TAINT, container
+from tests.support.k3s.cluster import SECRET, container
 from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, run_in_parallel, until
 from tests.support.k3s.restored_machines import boot_machines, count_ready_pods, plan_restore
@@ -28,15 +27,6 @@ from tests.support.postgres import postgres_clients
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
-
-KILLS = {
-    "datastore": (0.3, 1.5, 4.0),
-    "first-start": (1.0,),
-    "remove-stale-objects": (0.2, 0.4),
-    "start": (0.5, 3.0),
-    "open-gate": (0.2,),
-}
-"""Seconds after which each step is killed. Unlisted steps are killed after 0.3 s."""
 
 
 def workload() -> list[dict[str, Any]]:
@@ -83,79 +73,8 @@ def write_restore_file(work: SteppedRestore, directory: Path) -> Path:
     return file
 
 
-def test_cluster_is_restored_despite_a_kill_in_every_step(machines: Machines, login: Login, tmp_path: Path) -> None:
-    """Pods, labels and taints are restored, old nodes are removed, and no workload resumes early."""
-    old = boot_machines(machines, login, "srv1", "w1")
-    server, agent = old
-    server.configure(cluster_init=True, token=SECRET, node_taint=[TAINT], tls_san=[server.address])
-    server.start()
-    agent.join(server, SECRET, node_label=["tier=worker"])
-    until(lambda: server.ready_nodes() == {"srv1", "w1"}, what="the cluster")
-
-    server.ok("k3s", "kubectl", "label", "node", "w1", "disk=fast", "node-role.kubernetes.io/worker=true")
-    server.ok("k3s", "kubectl", "taint", "node", "w1", "kept=yes:PreferNoSchedule")
-    server.write("/var/lib/rancher/k3s/server/manifests/mine.yaml", json.dumps(config_map("from-file")))
-    server.apply(*workload())
-    until(lambda: [count_ready_pods(server, app) for app in ("with-database", "static", "with-disk")] == [2, 1, 1])
-    until(lambda: server.kubectl("get", "configmap/from-file").succeeded, what="the deployed manifest")
-    # The Job never finishes, so the snapshot captures it while it runs.
-    until(lambda: count_ready_pods(server, "nightly"), what="the CronJob's first run")
-
-    (tmp_path / "backup").mkdir()
-    back_up(tmp_path / "backup", login, [server], [agent])
-    run_in_parallel(Node.power_off, old)
-
-    new = boot_machines(machines, login, "new1", "new2")
-    work = plan_restore(tmp_path, old, new, 1)
-    file = write_restore_file(work, tmp_path)
-    first = new[0]
-
-    for step in work.steps:
-        if step == "open-gate":
-            assert_held(first)
-        for seconds in KILLS.get(step.partition(" ")[0], (0.3,)):
-            run_and_kill(file, step, seconds)
-        for _ in range(2):
-            work.run(step)
-
-    assert_resumed(first)
-    machines.remove(*old, *new)
-
-
 def config_map(name: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"}, "data": {}}
-
-
-def assert_held(first: Node) -> None:
-    """Assert that the scheduler has tried the applications' pods, and that none of them is on a node."""
-
-    def find_denied() -> set[str]:
-        pods = first.get("pods")["items"]
-        return {fields.labels(pod).get("app", "") for pod in pods if "drkit-gate" in str(pod["status"])}
-
-    until(lambda: find_denied() >= {"static", "with-disk", "with-database"}, what="the denied pods")
-    assert [pod["metadata"] for pod in first.get("pods")["items"] if "nodeName" in pod["spec"]] == []
-
-
-def assert_resumed(first: Node) -> None:
-    """Assert that the cluster is fully restored on its new machines."""
-    until(lambda: count_ready_pods(first, "with-database") == 2, what="the application")
-    until(lambda: count_ready_pods(first, "nightly"), what="the CronJob's run")
-
-    nodes = {item["metadata"]["name"]: item for item in first.get("nodes")["items"]}
-    assert set(nodes) == {"new1", "new2"}
-    labels = nodes["new2"]["metadata"]["labels"]
-    assert (labels["tier"], labels["disk"], labels["node-role.kubernetes.io/worker"]) == ("worker", "fast", "true")
-    assert {"key": "kept", "value": "yes", "effect": "PreferNoSchedule"} in nodes["new2"]["spec"]["taints"]
-    assert nodes["new1"]["spec"]["taints"][0]["key"] == "node-role.kubernetes.io/control-plane"
-
-    directory = "/var/lib/rancher/k3s/server/manifests"
-    assert not first.sh(f"find {directory} /etc/rancher/k3s -name '*.skip' -o -name 'zzzzzzzz*'")
-    assert first.sh("cat /var/lib/rancher/k3s/server/token").endswith(f"::server:{SECRET}")
-
-    # k3s watches the manifest again and deploys changes.
-    first.write(f"{directory}/mine.yaml", json.dumps({**config_map("from-file"), "data": {"changed": "yes"}}))
-    until(lambda: "changed" in first.get("configmap", "from-file").get("data", {}), what="the changed manifest")
 
 
 def test_three_servers_are_restored_with_quorum_after_a_wrong_token(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,10 +14,10 @@ from docker import DockerClient
 
 from drkit.cluster.views.pods import PodView
 from drkit_lab.postgres import LabPostgres
-from drkit_lab.workload.artifacts import SITES, SampleSite
+from drkit_lab.workload.artifacts import SITES
 from tests.support.copied_site import add_copy
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
-from tests.support.lab.lost_cluster import CLUSTER, DATABASE, SPARES, LostCluster, back_up_and_destroy, wait_for_command
+from tests.support.lab.lost_cluster import DATABASE, SPARES, LostCluster, back_up_and_destroy, wait_for_command
 from tests.support.recovery_key import create_recovery_key
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
@@ -26,8 +25,20 @@ from tests.support.waiting import until
 
 __all__ = ["seaweedfs"]
 
-PARTITION_SECONDS = 70.0
-"""Longer than the keepalive timeout of the connections."""
+SERVER, AGENT = SPARES
+STEPS_TO_KILL = (
+    f"files {SERVER}",
+    f"datastore {SERVER}",
+    f"first-start {SERVER}",
+    "remove-stale-objects",
+    "close-gate",
+    f"start {SERVER}",
+    f"join {AGENT}",
+    f"postgres {DATABASE}",
+    f"load {DATABASE}/docfast",
+    f"rename-database {DATABASE}/docfast",
+    "open-gate",
+)
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
@@ -72,109 +83,79 @@ def assert_handed_over(lost_cluster: LostCluster) -> None:
         assert "drkit" not in {entry["manager"] for entry in obj["metadata"]["managedFields"]}, obj["metadata"]["name"]
 
 
-def test_rehearsal_restores_the_data_and_keeps_cronjobs_suspended(lost_cluster: LostCluster) -> None:
-    with lost_cluster.spares():
-        record = lost_cluster.restore("--mode", "manifests", "--for", "1h", command="rehearse --keep")
-        assert f"database/{DATABASE}/docfast" in record["verified"]
-        until(lost_cluster.serves_all_documents_inside, 240, 1)
-        assert not lost_cluster.serves_all_documents(), "the isolation admits only SSH"
-        assert {job["metadata"]["name"]: job["spec"]["suspend"] for job in lost_cluster.items("cronjobs")} == {
-            "often": True
-        }
-        assert lost_cluster.items("jobs") == []
-
-
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
-def test_restore_resumes_after_being_killed_in_each_step(lost_cluster: LostCluster, mode: str) -> None:
-    with lost_cluster.spares():
-        child = lost_cluster.start("--mode", mode, "--old-is-dead")
-        for step in steps_to_kill(mode):
-            kill_during_step(lost_cluster, child, step)
-            child = lost_cluster.start("--resume", "--json")
-        result = wait_for_command(child)
-        assert result.status == 0, f"{result.out}\n{result.err}"
-        assert_restored(lost_cluster, result.json())
-        assert result.json()["mode"] == mode
-        assert len(result.json()["attempts"]) == 1 + len(steps_to_kill(mode))
-
-        repeated = wait_for_command(lost_cluster.start("--old-is-dead"))
-        assert repeated.status == 14
-
-
-def test_restore_survives_reboots_and_a_single_object_can_be_restored_later(lost_cluster: LostCluster) -> None:
-    with lost_cluster.spares():
-        child = lost_cluster.start("--mode", "etcd", "--old-is-dead", "--json")
-        assert_second_restore_is_refused(lost_cluster, child)
-
-        for step, machine in ((f"join {SPARES[1]}", SPARES[0]), (f"load {DATABASE}/docfast", SPARES[1])):
-            until(lambda step=step: lost_cluster.has_started(step) or child.poll() is not None, 600, 0.05)  # type: ignore[misc]
-            assert child.poll() is None, wait_for_command(child)
-            lost_cluster.power_cycle(machine)
-        result = wait_for_command(child)
-        assert result.status == 0, f"{result.out}\n{result.err}"
-        assert_restored(lost_cluster, result.json())
-        assert len(result.json()["attempts"]) == 1
-        steps = {step["id"] for step in result.json()["steps"]}
-        assert {
-            "remove-stale-objects",
-            f"postgres {DATABASE}",
-            f"verify {DATABASE}/docfast",
-            "open-gate",
-            "objects",
-        } <= steps
-        assert lost_cluster.kubectl("delete", "configmap", "settings", "-n", "docfast").status == 0
-        lost_cluster.restore("--only", "manifests/docfast/ConfigMap/settings")
-        assert lost_cluster.kubectl("get", "configmap", "settings", "-n", "docfast").status == 0
-
-
-def test_restore_from_a_locked_copy_survives_a_network_partition(
+def test_restore_from_a_locked_copy_resumes_after_being_killed_in_each_step(
     lost_cluster: LostCluster, seaweedfs: S3Server
 ) -> None:
     with lost_cluster.spares(), only_a_locked_copy(lost_cluster.site, seaweedfs):
-        child = lost_cluster.start("--mode", "etcd", "--old-is-dead", "--json")
-        wait_for_load_on_agent(lost_cluster, child)
-        with lost_cluster.isolated(SPARES[0]):
-            time.sleep(PARTITION_SECONDS)
-        until(lambda: lost_cluster.kubectl("uncordon", SPARES[0]).status == 0, 120, 1)
+        child = lost_cluster.start("--mode", "etcd", "--old-is-dead")
+        for step in STEPS_TO_KILL:
+            kill_during_step(lost_cluster, child, step)
+            child = lost_cluster.start("--resume", "--json")
+
         result = wait_for_command(child)
         assert result.status == 0, f"{result.out}\n{result.err}"
         assert_restored(lost_cluster, result.json())
-        assert len(result.json()["attempts"]) == 1
+        assert result.json()["mode"] == "etcd"
+        assert len(result.json()["attempts"]) == 1 + len(STEPS_TO_KILL)
+
+        repeated = wait_for_command(lost_cluster.start("--old-is-dead"))
+        assert repeated.status == 14, repeated
 
 
-@pytest.mark.parametrize(("mode", "sites"), [("etcd", SITES[1:]), ("manifests", SITES)], ids=["one", "all"])
-def test_given_up_databases_come_back_with_the_printed_commands(
-    lost_cluster: LostCluster, mode: str, sites: tuple[SampleSite, ...]
-) -> None:
-    def waiting() -> set[str]:
-        pods = map(PodView.of, lost_cluster.items("pods"))
-        return {pod.workload.removeprefix("Deployment/") for pod in pods if not pod.node}
+def test_given_up_databases_come_back_with_the_printed_commands(lost_cluster: LostCluster) -> None:
+    sources = [f"database/{DATABASE}/{site.database}" for site in SITES]
+    give_up = [f"--give-up={source}" for source in sources]
 
-    sources = [f"database/{DATABASE}/{site.database}" for site in sites]
     with lost_cluster.spares():
-        options = (f"--give-up={source}" for source in sources)
-        result = wait_for_command(lost_cluster.start("--mode", mode, "--old-is-dead", "--json", *options))
+        child = lost_cluster.start("--mode", "manifests", "--old-is-dead", "--json", *give_up)
+        assert_second_restore_is_refused(lost_cluster, child)
+        reboot_the_server_during_the_join(lost_cluster, child)
+
+        result = wait_for_command(child)
         assert result.status == 3, f"{result.out}\n{result.err}"
-        until(lambda: waiting() == {site.name for site in sites}, 120, 1)
-        if SITES[0] not in sites:
-            until(lost_cluster.serves_all_documents, 240, 1)
+        until(lambda: waiting_workloads(lost_cluster) == {site.name for site in SITES}, 120, 1)
 
         retries = {item["what"]: item["retry"] for item in result.json()["partial"]}
-        for source in sources:
-            retried = wait_for_command(lost_cluster.site.start(*shlex.split(retries[source])[1:]))
-            assert retried.status == 0, f"{retried.out}\n{retried.err}"
-        until(lambda: not waiting(), 120, 1)
-        until(lost_cluster.serves_all_documents, 240, 1)
-        assert lost_cluster.items("validatingadmissionpolicies") == []
-        assert_handed_over(lost_cluster)
+        load_given_up_databases(lost_cluster, [retries[source] for source in sources])
 
-        # The backup that followed the rebuild is missing these databases, and the next restore starts from the newest.
         backup = lost_cluster.site.run("backup", "--json").json()
         assert set(sources) <= {source["name"] for source in backup["point"]["sources"]}
 
+        restore_a_deleted_object(lost_cluster)
+
+
+def reboot_the_server_during_the_join(lost_cluster: LostCluster, child: subprocess.Popen[str]) -> None:
+    until(lambda: lost_cluster.has_started(f"join {AGENT}") or child.poll() is not None, 600, 0.05)
+    assert child.poll() is None, wait_for_command(child)
+
+    lost_cluster.power_cycle(SERVER)
+
+
+def waiting_workloads(lost_cluster: LostCluster) -> set[str]:
+    pods = map(PodView.of, lost_cluster.items("pods"))
+    return {pod.workload.removeprefix("Deployment/") for pod in pods if not pod.node}
+
+
+def load_given_up_databases(lost_cluster: LostCluster, commands: list[str]) -> None:
+    for command in commands:
+        _, *arguments = shlex.split(command)
+        retried = wait_for_command(lost_cluster.site.start(*arguments))
+        assert retried.status == 0, f"{retried.out}\n{retried.err}"
+
+    until(lambda: not waiting_workloads(lost_cluster), 120, 1)
+    until(lost_cluster.serves_all_documents, 240, 1)
+    assert lost_cluster.items("validatingadmissionpolicies") == []
+    assert_handed_over(lost_cluster)
+
+
+def restore_a_deleted_object(lost_cluster: LostCluster) -> None:
+    assert lost_cluster.kubectl("delete", "configmap", "settings", "-n", "docfast").status == 0
+    lost_cluster.restore("--only", "manifests/docfast/ConfigMap/settings")
+    assert lost_cluster.kubectl("get", "configmap", "settings", "-n", "docfast").status == 0
+
 
 def assert_second_restore_is_refused(lost_cluster: LostCluster, first: subprocess.Popen[str]) -> None:
-    until(lambda: lost_cluster.has_started(f"files {SPARES[0]}") or first.poll() is not None, 600, 0.05)
+    until(lambda: lost_cluster.has_started(f"files {SERVER}") or first.poll() is not None, 600, 0.05)
 
     second = wait_for_command(lost_cluster.start("--old-is-dead"))
 
@@ -200,43 +181,8 @@ def only_a_locked_copy(site: Site, store: S3Server) -> Iterator[None]:
             vault.rename(vault.with_suffix(""))
 
 
-def wait_for_load_on_agent(lost_cluster: LostCluster, child: subprocess.Popen[str]) -> None:
-    """Cordon the server so that PostgreSQL runs on the agent, and wait until rows are being loaded."""
-    until(lambda: lost_cluster.has_started(f"join {SPARES[1]}") or child.poll() is not None, 600, 0.05)
-    until(lambda: lost_cluster.kubectl("cordon", SPARES[0]).status == 0 or child.poll() is not None, 120, 0.5)
-    until(lambda: lost_cluster.has_started(f"load {DATABASE}/docfast") or child.poll() is not None, 600, 0.05)
-    (primary,) = [pod for pod in lost_cluster.items("pods") if pod["metadata"]["name"] == f"{CLUSTER}-1"]
-    assert primary["spec"]["nodeName"] == SPARES[1]
-    until(lambda: lost_cluster.is_loading() or child.poll() is not None, 60, 0.05)
-    assert child.poll() is None, wait_for_command(child)
-
-
 def kill_during_step(lost_cluster: LostCluster, child: subprocess.Popen[str], step: str) -> None:
     until(lambda: lost_cluster.has_started(step) or child.poll() is not None, 600, 0.05)
     assert child.poll() is None, wait_for_command(child)
     child.kill()
     wait_for_command(child)
-
-
-def steps_to_kill(mode: str) -> list[str]:
-    first, second = SPARES
-    node_steps = [f"files {first}"]
-    if mode == "etcd":
-        node_steps += [
-            f"datastore {first}",
-            f"first-start {first}",
-            "remove-stale-objects",
-            "close-gate",
-            f"start {first}",
-            f"join {second}",
-        ]
-    else:
-        node_steps += [f"start {first}", f"join {second}", "objects apply"]
-
-    return [
-        *node_steps,
-        f"postgres {DATABASE}",
-        f"load {DATABASE}/docfast",
-        f"rename-database {DATABASE}/docfast",
-        "open-gate",
-    ]

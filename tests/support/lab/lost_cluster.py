@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import shlex
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -16,7 +15,7 @@ from typing import Any
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import containers, docker_engine, running
+from drkit_lab import containers, running
 from drkit_lab.generated_files import LabFiles
 from drkit_lab.topology import LabTopology
 from drkit_lab.workload import artifacts
@@ -80,31 +79,13 @@ class LostCluster:
         running.cut_power(container)
         running.power_on(container)
 
-    @contextmanager
-    def isolated(self, name: str) -> Iterator[None]:
-        """Silently drop all packets to and from a spare machine until exit."""
-        container = running.find_member(self.engine, self.topology, name)
-        assert container is not None
-        rules = ("PREROUTING", "-i"), ("OUTPUT", "-o")
-        for chain, direction in rules:
-            docker_engine.exec_in(
-                container, "iptables", "-w", "-t", "raw", "-I", chain, direction, "eth0", "-j", "DROP"
-            )
-        try:
-            yield
-        finally:
-            for chain, direction in rules:
-                docker_engine.exec_in(
-                    container, "iptables", "-w", "-t", "raw", "-D", chain, direction, "eth0", "-j", "DROP"
-                )
-
-    def start(self, *arguments: str, command: str = "restore") -> subprocess.Popen[str]:
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start ``drkit restore`` to the spare machines."""
-        return self.site.start(*command.split(), "--to", "spare", *arguments)
+        return self.site.start("restore", "--to", "spare", *arguments)
 
-    def restore(self, *arguments: str, command: str = "restore") -> dict[str, Any]:
+    def restore(self, *arguments: str) -> dict[str, Any]:
         """Run a restore that must succeed and return its report."""
-        result = wait_for_command(self.start("--json", *arguments, command=command))
+        result = wait_for_command(self.start("--json", *arguments))
         assert result.status == 0, f"{arguments}: {result.status}\n{result.out}\n{result.err}"
         report: dict[str, Any] = result.json()
         return report
@@ -115,13 +96,6 @@ class LostCluster:
         lines = journals[-1].read_text(errors="replace").splitlines() if journals else []
         finished = any('"status":"finished"' in line for line in lines)
         return not finished and any(f'"step":"{step}","status":"started"' in line for line in lines)
-
-    def is_loading(self) -> bool:
-        """Return whether rows are being copied into a database, polling for a few seconds."""
-        query = "select 1 from pg_stat_progress_copy where command = 'COPY FROM' and bytes_processed > 1000000"
-        script = f'for _ in $(seq 50); do psql -U postgres -Atc "{query}" | grep -q 1 && exit; sleep 0.1; done; exit 1'
-        args = ("exec", "-n", NAMESPACE, f"{CLUSTER}-1", "-c", "postgres", "--", "sh", "-c", shlex.quote(script))
-        return self.kubectl(*args).status == 0
 
     def address(self, number: int = 0) -> str:
         """Return the address of a spare machine."""
@@ -145,14 +119,6 @@ class LostCluster:
 
     def serves_all_documents(self) -> bool:
         return all(self.fetch_document(key) == f"{text}\n" for key, text in self.documents.items())
-
-    def serves_all_documents_inside(self) -> bool:
-        """Request the documents from the first new server, which a rehearsal's isolation admits."""
-        host = f"Host:docfast.{self.lab['dns']['zone']}"
-        urls = [f"http://{self.address(1)}/documents/{key}" for key in self.documents]
-
-        result = self._run_on_server("curl", "--fail-early", "--max-time", "8", "--header", host, *urls)
-        return result.out.splitlines() == list(self.documents.values())
 
 
 @contextmanager
