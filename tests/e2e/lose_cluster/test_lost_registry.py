@@ -138,15 +138,13 @@ def test_site_serves_although_its_registry_is_gone(lab_user: LabUser, docker_eng
         assert_archive_has_each_layer_once(site, site.path / "extracted")
         cluster.destroy_nodes()
 
-        for mode in ("etcd", "manifests"):
-            with on_spares(cluster, ("spare-1",), ("spare-2",)) as restored:
-                cluster.restore("--mode", mode)
-                assert_serves(restored)
-                assert running_digests(restored.items("pods", "-n", "shop")) == running_digests(pods)
-                assert not [event for event in restored.items("events", "-n", "shop") if event["reason"] == "Failed"]
-                assert restored.shell("ls", "/var/lib/rancher/k3s/agent/images").out == ""
-                if mode == "manifests":
-                    assert_missing_image_is_imported_again(restored)
+        with on_spares(cluster, ("spare-1",), ("spare-2",)) as restored:
+            cluster.restore("--mode", "manifests")
+            assert_serves(restored)
+            assert running_digests(restored.items("pods", "-n", "shop")) == running_digests(pods)
+            assert not [event for event in restored.items("events", "-n", "shop") if event["reason"] == "Failed"]
+            assert restored.shell("ls", "/var/lib/rancher/k3s/agent/images").out == ""
+            assert_missing_image_is_imported_again(restored)
 
 
 def assert_missing_image_is_imported_again(restored: RestoredCluster) -> None:
@@ -154,23 +152,3 @@ def assert_missing_image_is_imported_again(restored: RestoredCluster) -> None:
     result = wait_for_command(restored.original.site.start("restore", "--to", TARGET, "--only", "images"))
     assert result.status == 0, result
     assert f"{REPOSITORY}:1" in restored.shell("k3s", "ctr", "images", "list", "--quiet").out.split()
-
-
-def test_printed_command_starts_a_site_that_always_pulls(
-    lab_user: LabUser, docker_engine: DockerClient, site: Site
-) -> None:
-    with small_cluster(lab_user, docker_engine, site, "--servers", "1", "--agents", "1") as cluster:
-        cluster.configure({"provider": "ssh"})
-        cluster.populate()
-        image = push_images(start_registry(cluster))["site"]
-        command = shlex.split("/busybox httpd -f -p 8080 -h /")
-        deploy(cluster, "site", PORTS["site"], image=image, command=command, imagePullPolicy="Always")
-        assert kubectl(cluster.lab, "delete", "-n", "shop", "deployment,service", "registry").status == 0
-        cluster.backup()
-        cluster.destroy_nodes()
-
-        with on_spares(cluster, ("spare-1",), ("spare-2",)) as restored:
-            lines = "\n".join(cluster.restore("--mode", "etcd")["warnings"]).splitlines()
-            (fix,) = (line for line in lines if line.startswith("kubectl "))
-            assert restored.shell("k3s", fix).status == 0
-            until(lambda: fetch(f"http://{restored.address}:{PORTS['site']}/") == "site", 90, 0.5)

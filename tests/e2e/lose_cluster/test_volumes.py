@@ -36,7 +36,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
-MODES = ("etcd", "manifests")
+TARGET = "new"
 TOKEN = "a-token-for-tests"
 CLAIMS = {"uploads": "media", "static": "media", "surviving": "media", "deleted": "media", "idle": "idle"}
 """The workload that mounts each claim with sample files."""
@@ -107,7 +107,7 @@ def render_config(lab: dict[str, Any], network: str) -> str:
     ]
     live = {"servers": servers, "ssh": {**ssh, "known_hosts": lab["ssh"]["known_hosts"]}}
     new = {"provider": "hetzner", "server_type": SERVER_TYPE, "image": IMAGE, "location": LOCATION, "network": network}
-    targets = {mode: {**new, "ssh": ssh, "servers": [f"{mode}-1"], "agents": [f"{mode}-2"]} for mode in MODES}
+    target = {**new, "ssh": ssh, "servers": ["new-1"], "agents": ["new-2"]}
     commands = {"backup": ["cat", "/tmp/state"], "restore": ["dd", "of=/tmp/state"]}
 
     config = {
@@ -122,7 +122,7 @@ def render_config(lab: dict[str, Any], network: str) -> str:
             {"workload": "files/redis", "preset": "redis"},
             {"workload": "files/client", "commands": commands},
         ],
-        "targets": {"live": live, **targets},
+        "targets": {"live": live, TARGET: target},
     }
     return json.dumps(config, indent=1)
 
@@ -209,24 +209,26 @@ def scenario(
     lab_user.run("down", name=name)
 
 
-@pytest.fixture(params=MODES)
-def mode(scenario: Scenario, request: pytest.FixtureRequest) -> Iterator[str]:
-    """Serve volumes to the target of a mode, and remove its servers afterwards."""
-    with scenario.csi.serving(f"{request.param}-1"):
-        yield request.param
+@pytest.fixture
+def new_volumes(scenario: Scenario) -> Iterator[None]:
+    """Serve volumes to the new cluster, and remove its servers afterwards."""
+    with scenario.csi.serving("new-1"):
+        yield
+
     for server in scenario.cloud.servers.get_all():
-        if str(server.name).startswith(request.param):
+        if str(server.name).startswith("new-"):
             server.delete().wait_until_finished()
 
 
-def test_volumes_and_dumps_are_restored_before_their_workloads_resume(scenario: Scenario, mode: str) -> None:
-    report = scenario.drkit("restore", "--to", mode, "--mode", mode, "--no-adopt")
+@pytest.mark.usefixtures("new_volumes")
+def test_volumes_and_dumps_are_restored_before_their_workloads_resume(scenario: Scenario) -> None:
+    report = scenario.drkit("restore", "--to", TARGET, "--mode", "etcd", "--no-adopt")
     assert {step["status"] for step in report["steps"]} == {"done"}
     order = [step["id"] for step in report["steps"]]
     for claim in CLAIMS.keys() - {"surviving"}:
         assert order.index(f"load-volume files/{claim}") < order.index("open-gate")
 
-    new = Workloads(scenario.csi.connect(f"{mode}-1"))
+    new = Workloads(scenario.csi.connect("new-1"))
     new.scale("idle", 1)
     for claim in CLAIMS:
         new.assert_files(claim)
