@@ -17,22 +17,16 @@ import pytest
 from docker import DockerClient
 
 from drkit.common.errors import NOT_SAFE
-from drkit.common.progress import PlainReporter
-from drkit_lab import running
-from drkit_lab.generated_files import HCLOUD_TOKEN
-from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.image_recipes import POSTGRES, read_recipe
 from drkit_lab.packages import install_postgresql
 from drkit_lab.postgres import LabPostgres
-from drkit_lab.rehearse import destroy_nodes
 from drkit_lab.short_scenarios import shorten_scenario
 from drkit_lab.workload import artifacts
 from tests.support.guide_reader import Reader, fill_in
 from tests.support.lab.cluster_queries import cluster_status
 from tests.support.lab.drill_runner import EXCEEDED, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
-from tests.support.lab.lost_cluster import workload_images
-from tests.support.lab.runbook_environment import RunbookLab, finish
+from tests.support.lab.runbook_environment import finish
 from tests.support.lab.volume_image import build_image
 from tests.support.runbooks import guide
 from tests.support.waiting import until
@@ -274,38 +268,3 @@ def test_drills(lab_owner: Reader, workload: Lab, lab_user: LabUser) -> None:
 
     assert "A worker loses power" in output
     runner.wait_until_healthy()
-
-
-def test_restore(
-    reader: Reader, lab_user: LabUser, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The example needs a cluster that is lost, so it cannot use the shared lab."""
-    name = f"{lab_user.prefix}-lost"
-    lab = lab_user.run("up", "--servers", "1", "--agents", "1", "--workload", "--json", name=name).json()
-    files = Path(lab["config"]).parent
-    topology = running.require_lab(docker_engine, name)
-    token = (files / HCLOUD_TOKEN).read_text().strip()
-    images = workload_images(docker_engine, lab)
-
-    monkeypatch.setenv("XDG_STATE_HOME", lab_user.env()["XDG_STATE_HOME"])
-    with serve_lab_api(docker_engine, name, token, PlainReporter(), images=images) as api:
-        old = RunbookLab(lab_user, lab, topology, docker_engine, api, files)
-        old.write_documents(3)
-
-        page = fill_in(guide("restore"), {"https://shop": "http://shop", "shop.example.org": old.host})
-        reader.use_lab(lab)
-        reader.environment |= {"HCLOUD_TOKEN": token, "HCLOUD_ENDPOINT": api.endpoint}
-        reader.configure(cluster_section(lab, token={"env": "HCLOUD_TOKEN"}), page.settings[0])
-        reader.run("drkit backup")
-
-        destroy_nodes(docker_engine, topology, api)  # through the API, which would otherwise report them as running
-        output = reader.run_example(page)
-
-        (report,) = reader.home.rglob("reports/new-cluster/*.txt")
-        assert "docfast: row counts of the restored tables match the backup" in report.read_text()
-        assert "done: backed up as recovery point" in output
-        # k3s reverts the workload's patch of CoreDNS, which the example does not declare.
-        assert set(re.findall(r"(\S+) differs from the backup", output)) <= {"kube-system/coredns"}
-        until(old.serves_all_documents, _SECONDS, 1)
-
-    lab_user.run("down", name=name)

@@ -1,7 +1,7 @@
 """Run each recovery runbook in the situation that it describes.
 
-The tests share one cluster and depend on their order. The cluster starts healthy, is destroyed, and is then restored in
-several ways.
+The tests share one cluster and depend on their order. The cluster starts healthy, is destroyed, and is then restored
+twice.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -26,7 +27,7 @@ from tests.support.lab.lost_cluster import SPARES, workload_images
 from tests.support.lab.recovery_login import authorize_recovery_login_in_lab
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.recovery_key import take_recovery_key
-from tests.support.runbooks import pages
+from tests.support.runbooks import guide, pages
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
@@ -212,60 +213,76 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
     runbook_lab.kubectl("delete", "-f", "-", stdin=json.dumps(deployment))
 
 
-def test_lost_cluster_is_restored_and_dns_can_be_reverted(runbook_lab: RunbookLab) -> None:
+def test_pages_for_a_lost_cluster_have_the_commands_of_the_whole_life(runbook_lab: RunbookLab) -> None:
+    """``test_whole_life.py`` and ``test_chart_life.py`` run these rebuilds, so only the guide's plan runs here."""
+    (rebuild,) = (block.text.strip() for block in pages()["every-node-lost"].blocks)
+    (fresh_identity,) = (block.text.strip() for block in pages()["fresh-identity"].blocks)
+    plan, restore = guide("restore").blocks[0].text.splitlines()
+    assert fresh_identity == f"{rebuild} --mode manifests"
+    assert restore == rebuild
+
+    result = finish(runbook_lab.shell(plan))
+    assert result.status == 0, result
+
+
+def test_lost_cluster_is_restored_despite_a_limit_and_a_kill_and_then_removed(runbook_lab: RunbookLab) -> None:
     runbook_lab.destroy_nodes()
-    before = runbook_lab.dns_records()
-    (result,) = run_runbook(runbook_lab, "every-node-lost")
-    assert result.startswith("to do:")
-    assert result.endswith("; Kubernetes objects and row counts match the backup\n")
-    until(runbook_lab.serves_all_documents, 120, 1)
-    refused = finish(runbook_lab.shell(runbook_lab.blocks("revert-cutover")[0].text))
-    assert refused.status == 14, refused
-    power_off(runbook_lab.api)
-    assert run_runbook(runbook_lab, "revert-cutover")
-    assert runbook_lab.dns_records() == before
+    records = runbook_lab.dns_records()
 
-
-def test_restore_resumes_after_a_server_limit_and_a_kill(runbook_lab: RunbookLab) -> None:
-    runbook_lab.api.project.injected.limits = {"servers": 1}
-    plan_block, restore_block = runbook_lab.blocks("earlier-time")[1:]
-    points = runbook_lab.run_block(runbook_lab.blocks("earlier-time")[0]).out
-    assert runbook_lab.point in points
-    runbook_lab.run_block(plan_block)
-    stopped = finish(runbook_lab.shell(restore_block.text))
-    assert (stopped.status, "server limit exceeded" in stopped.err) == (1, True), stopped
-    runbook_lab.api.project.injected.limits = {}
+    stop_at_the_server_limit(runbook_lab)
     runbook_lab.kill_during_step(runbook_lab.blocks("machine-unavailable")[0], f"postgres {DATABASE}")
     run_runbook(runbook_lab, "restore-interrupted")
     until(runbook_lab.serves_all_documents, 120, 1)
 
+    tear_down(runbook_lab)
+    assert not runbook_lab.serves_all_documents()
+    assert runbook_lab.dns_records() == records
 
-def test_starting_again_removes_what_the_restore_created(runbook_lab: RunbookLab) -> None:
+
+def stop_at_the_server_limit(runbook_lab: RunbookLab) -> None:
+    points, plan, restore = runbook_lab.blocks("earlier-time")
+    runbook_lab.api.project.injected.limits = {"servers": 1}
+
+    assert runbook_lab.point in runbook_lab.run_block(points).out
+    runbook_lab.run_block(plan)
+    stopped = finish(runbook_lab.shell(restore.text))
+    assert stopped.status == 1, stopped
+    assert "server limit exceeded" in stopped.err
+
+    runbook_lab.api.project.injected.limits = {}
+
+
+def tear_down(runbook_lab: RunbookLab) -> None:
+    """Run the teardown that reverts a cutover, and that precedes a new start."""
+    (teardown,) = runbook_lab.blocks("revert-cutover")
+    assert runbook_lab.blocks("start-again")[0].text == teardown.text
+
+    refused = finish(runbook_lab.shell(teardown.text))
+    assert refused.status == 14, refused
+
     power_off(runbook_lab.api)
     removed, _ = run_runbook(runbook_lab, "start-again")
     assert "server-1" in removed
-    assert not runbook_lab.serves_all_documents()
 
 
-def test_cluster_is_restored_on_existing_hosts_behind_a_jump_host(runbook_lab: RunbookLab) -> None:
-    """The two runbooks differ only in their configuration, so one restore tests the commands of both."""
+def test_cluster_is_restored_behind_a_jump_host_once_an_empty_volume_is_accepted(runbook_lab: RunbookLab) -> None:
+    """The two runbooks for existing machines differ only in their configuration."""
     assert runbook_lab.blocks("existing-machines") == runbook_lab.blocks("private-cluster")
+    (restore,) = runbook_lab.blocks("private-cluster")
+    status, accept = runbook_lab.blocks("volumes-without-backup")
+    accept_on_spares = replace(accept, text=accept.text.replace(f"--to {TARGET}", "--to spare --old-is-dead"))
+    shutil.copy(runbook_lab.directory / "with-volume.yaml", runbook_lab.config)
+
     with runbook_lab.spare_target(jump_host="bastion") as addresses:
-        run_runbook(runbook_lab, "private-cluster")
+        refused = finish(runbook_lab.shell(restore.text))
+        assert refused.status == 16, refused
+        assert UNCOVERED_VOLUME in refused.err
+        assert UNCOVERED_VOLUME in runbook_lab.run_block(status).out
+
+        runbook_lab.run_block(accept_on_spares)
         until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)
+
         bastion = running.find_member(runbook_lab.engine, runbook_lab.topology, "bastion")
         assert bastion is not None
         _, ssh_log = docker_engine.exec_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
         assert "Accepted publickey for root" in ssh_log
-
-
-def test_workload_starts_with_an_empty_volume_only_when_accepted(runbook_lab: RunbookLab) -> None:
-    original = runbook_lab.config.read_text()
-    shutil.copy(runbook_lab.directory / "with-volume.yaml", runbook_lab.config)
-    refused = finish(runbook_lab.shell(f"drkit restore --to {TARGET}"))
-    assert refused.status == 16, refused
-    assert UNCOVERED_VOLUME in refused.err
-    output, _ = run_runbook(runbook_lab, "volumes-without-backup")
-    assert UNCOVERED_VOLUME in output
-    until(runbook_lab.serves_all_documents, 120, 1)
-    runbook_lab.config.write_text(original)
