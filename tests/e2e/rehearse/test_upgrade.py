@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import signal
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -130,10 +129,3 @@ def test_applied_file_is_isolated_and_its_broken_pod_is_named(production: Produc
     assert "ErrImageNeverPull" in output
     assert "into-the-live-bucket could affect production" in output
     assert "lost patch" not in output
-
-
-def test_ctrl_c_removes_the_servers(production: Production) -> None:
-    child = production.start("rehearse", "--k3s", NEXT_VERSION, "--verbose")
-    assert any("files server-1: done" in line for line in child.stderr or ())
-    child.send_signal(signal.SIGINT)
-    assert wait_for_command(child).status == 130

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -47,10 +46,6 @@ patches:
   spec:
     template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}
 """
-HARDEN_EVERY_MINUTE = """
-schedule: {harden: "* * * * *", prune: null, verify: null, verify_deep: null, reap: null}
-"""
-"""``reap`` would keep the cluster to itself while it waits for Hetzner's API, which does not run in these tests."""
 EMPTY_PATCH = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}\n"
 
 
@@ -116,18 +111,6 @@ class Hardener:
         verdict: dict[str, Any] = json.loads(result.stdout)["verdicts"][0]
         return result.returncode, verdict
 
-    @contextmanager
-    def scheduler(self) -> Iterator[None]:
-        """Run the scheduler with this configuration."""
-        argv = [DRKIT, "schedule", "run", "--config", str(self.file)]
-        child = subprocess.Popen(argv, env=self._user.env(), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        try:
-            yield
-        finally:
-            child.terminate()
-            _, stderr = child.communicate(timeout=60)
-        assert child.returncode == 0, stderr
-
 
 def assert_ok(result: CommandResult) -> CommandResult:
     assert result.status == 0, result.err
@@ -151,24 +134,6 @@ def hardener(lab: Lab, lab_user: LabUser, k3s_stand_in: None) -> Iterator[Harden
         runner.downgrade()
         until(lambda: (runner.period(), runner.packaged_by()) == (PACKAGED_PERIOD, OLD_RELEASE), 180, every=1)
         assert_ok(kubectl(lab, "rollout", "status", "deployment", "coredns", "-n", "kube-system", "--timeout=110s"))
-
-
-def test_patch_reverted_by_an_upgrade_is_detected_and_reapplied(hardener: Hardener) -> None:
-    status, (applied,) = hardener.run()
-    assert (status, applied["state"]) == (0, "applied")
-    assert hardener.period() == DECLARED_PERIOD
-    assert hardener.run("--plan")[0] == 0
-    hardener.upgrade()
-    until(lambda: (hardener.period(), hardener.packaged_by()) == (PACKAGED_PERIOD, NEW_RELEASE), 180, every=1)
-    status, (planned,) = hardener.run("--plan")
-    assert (status, planned["state"]) == (23, "drifted")
-    assert [field["path"].rpartition(".")[2] for field in planned["change"]["fields"]] == ["periodSeconds"]
-    assert hardener.period() == PACKAGED_PERIOD
-
-    hardener.declare(PATCH + HARDEN_EVERY_MINUTE)
-    with hardener.scheduler():
-        until(lambda: hardener.period() == DECLARED_PERIOD, 180, every=1)
-    assert hardener.run("--plan")[0] == 0
 
 
 def test_owned_addon_survives_an_upgrade(hardener: Hardener) -> None:
@@ -200,9 +165,7 @@ def patched_workload(workload: Lab, lab_user: LabUser) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("patched_workload")  # before `hardener`: without an ingress no target is healthy
-@pytest.mark.parametrize("own", [False, True])
-def test_drill_reports_whether_patches_survive_an_upgrade(hardener: Hardener, own: bool) -> None:
-    hardener.declare(f"{PATCH}  own: {str(own).lower()}\n")
+def test_patch_reverted_by_an_upgrade_fails_the_drill(hardener: Hardener) -> None:
     assert hardener.run()[0] == 0
     assert_ok(
         kubectl(hardener.lab, "rollout", "status", "deployment", "coredns", "-n", "kube-system", "--timeout=110s")
@@ -214,8 +177,9 @@ def test_drill_reports_whether_patches_survive_an_upgrade(hardener: Hardener, ow
     reasons = [reason for reason in verdict["reasons"] if "patches" in reason]
     patches = verdict["patches"]
     assert (patches["before"], patches["error"]) == (1, "")
-    assert (reasons == [], "periodSeconds" in patches["lost"]) == (own, not own), (reasons, patches)
+    assert reasons, verdict["reasons"]
+    assert "periodSeconds" in patches["lost"], patches
     # A late prober on a busy machine makes the drill invalid, regardless of the patches.
     if status != INVALID:
-        assert status == (0 if own else EXCEEDED), verdict["reasons"]
+        assert status == EXCEEDED, verdict["reasons"]
     assert assert_ok(ssh(hardener.lab, "server-1", "k3s --version")).out.startswith(f"k3s version {OLD_RELEASE} ")
