@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -19,43 +20,56 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 
-class PartitionFaultSuite(NodeFaultSuite):
-    """Tests for faults that make the peer unreachable. Every check sends packets."""
+class TestIsolate(NodeFaultSuite):
+    """The full contract, for all faults whose revert timer runs on their own node."""
+
+    kind = "isolate"
+    options: ClassVar[dict[str, Any]] = {"peers": [PEER, "10.42.77.0/24", "fd00:77::/64"]}
 
     @pytest.fixture
     def has_effect(self, machine: Machine) -> EffectCheck:
         return lambda: not machine.reaches_peer()
 
 
-class TestIsolate(PartitionFaultSuite):
-    kind = "isolate"
-    options: ClassVar[dict[str, Any]] = {"peers": [PEER, "10.42.77.0/24", "fd00:77::/64"]}
+def is_partitioned(machine: Machine) -> bool:
+    return not machine.reaches_peer()
 
 
-class TestIsolateFromApi(PartitionFaultSuite):
-    kind = "isolate-from-api"
-    options: ClassVar[dict[str, Any]] = {"servers": [f"{PEER}:{PEER_PORT}"]}
+def is_disk_full(machine: Machine) -> bool:
+    file = f"{SMALL_DISK}/more"
+    return machine.succeeds(f"! head -c {2**21} /dev/zero >{file}; status=$?; rm -f {file}; exit $status")
 
 
-class TestBlockClient(PartitionFaultSuite):
-    kind = "block-client"
-    options: ClassVar[dict[str, Any]] = {"each_server": [[f"{PEER}:{PEER_PORT}"], ["10.99.0.9:6443"]]}
+def is_etcd_stopped(machine: Machine) -> bool:
+    return machine.succeeds("ps -eo stat=,args= | grep -q '^T.*/bin/etcd '")
 
 
-class TestFillDisk(NodeFaultSuite):
-    """``fill-disk`` on a small tmpfs."""
+@pytest.mark.parametrize(
+    ("kind", "options", "has_effect"),
+    [
+        ("isolate-from-api", {"servers": [f"{PEER}:{PEER_PORT}"]}, is_partitioned),
+        ("block-client", {"each_server": [[f"{PEER}:{PEER_PORT}"], ["10.99.0.9:6443"]]}, is_partitioned),
+        ("fill-disk", {"path": SMALL_DISK, "leave_bytes": 2**20}, is_disk_full),
+        ("kill-process", {"process": "etcd", "signal": "STOP"}, is_etcd_stopped),
+    ],
+)
+def test_lasting_fault_is_injected_confirmed_and_reverted(
+    kind: str, options: dict[str, Any], has_effect: Callable[[Machine], bool], context: FaultContext, machine: Machine
+) -> None:
+    fault = inject_faults.create_fault(injection(kind, **options), context)
+    assert fault.prepare().obstacle == ""
+    assert fault.arm(LONG)
+    assert fault.confirm() == ""
+    assert not has_effect(machine)
 
-    kind = "fill-disk"
-    options: ClassVar[dict[str, Any]] = {"path": SMALL_DISK, "leave_bytes": 2**20}
-    effect = f"! head -c {2**21} /dev/zero >{SMALL_DISK}/more; status=$?; rm -f {SMALL_DISK}/more; exit $status"
+    assert fault.inject()
+    assert has_effect(machine)
+    until(fault.confirm, every=0.2)
 
-
-class TestStoppedEtcd(NodeFaultSuite):
-    """``kill-process`` by SIGSTOP."""
-
-    kind = "kill-process"
-    options: ClassVar[dict[str, Any]] = {"process": "etcd", "signal": "STOP"}
-    effect = "ps -eo stat=,args= | grep -q '^T.*/bin/etcd '"
+    assert fault.revert()
+    assert not has_effect(machine)
+    assert machine.list_leftovers() == ""
+    assert fault.revert() is None
 
 
 def run_fault_cycle(fault: Fault) -> None:

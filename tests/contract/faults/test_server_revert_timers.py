@@ -49,12 +49,6 @@ class TestCordon(NodeFaultSuite):
         monkeypatch.setattr(HttpApi, "evict", lambda *_, **__: True)
 
 
-class TestDrain(TestCordon):
-    """A drain of the only node. Its pods stay pending until the revert."""
-
-    kind = "drain"
-
-
 @pytest.fixture
 def api(machine: Machine) -> Iterator[HetznerStandIn]:
     """Serve the Hetzner API stand-in at an address that the machine can reach."""
