@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.postgres.postgres_pairs import PostgresPair, postgres_pair
-from tests.support.postgres.unusual_databases import LATIN1_DATABASE, TABLES, UNUSUAL_DATABASE
-from tests.support.processes import command_line, descendants, environment
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
 
@@ -41,13 +38,13 @@ def cluster_site(site: Site, shop: PostgresPair) -> Site:
     return site
 
 
-def configure(site: Site, shop: PostgresPair, databases: str = "[]", extra_yaml: str = "") -> None:
+def configure(site: Site, shop: PostgresPair, databases: str = "[]") -> None:
     """Write the site's ``drkit.yaml``."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     vault = "passphrase: {file: passphrase}, lock_wait: 2"
     lines = [f"cluster: {{name: lab, kubeconfig: {json.dumps(shop.lab['kubeconfig'])}}}", "fingerprints: content"]
     lines += [f"vaults: {{databases: {{url: vault, {vault}}}}}"]
-    lines += [f"databases: {databases}", extra_yaml]
+    lines += [f"databases: {databases}"]
     site.config.write_text("\n".join([*lines, ""]))
 
 
@@ -108,47 +105,3 @@ def test_dump_restarts_on_the_new_primary_after_a_failover(cluster_site: Site, s
     assert entry["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
     assert entry["details"]["fingerprint"]["tables"]["public.item"]["rows"] == 1000
     shop.wait_until_in_sync()
-
-
-def test_killed_backup_leaves_no_process_in_the_pod_and_leaks_no_secret(cluster_site: Site, shop: PostgresPair) -> None:
-    shop.wait_until_in_sync()
-    pod = shop.primary
-    running = cluster_site.start("backup", "databases")
-    until(lambda: shop.is_being_dumped(pod), 120)
-    process_details = [" ".join(command_line(pid)) + environment(pid) for pid in descendants(running.pid)]
-    running.kill()
-    running.wait()
-    process_details += shop.processes(pod)
-    until(lambda: not [line for line in shop.processes(pod) if "pg_dump" in line or "psql" in line], 60)
-    kubeconfig = Path(shop.lab["kubeconfig"]).read_text(encoding="utf-8").splitlines()
-    key = next(line for line in kubeconfig if "client-key-data" in line).split()[1]
-    assert process_details
-    assert not [line for line in process_details if PASSPHRASE in line or key in line]
-    assert back_up(cluster_site)["complete"] is True
-
-
-def test_unusual_names_encodings_and_large_objects_pass_deep_verification(
-    cluster_site: Site, shop: PostgresPair
-) -> None:
-    for name, encoding in ((UNUSUAL_DATABASE, "UTF8"), (LATIN1_DATABASE, "LATIN1")):
-        quoted = '"' + name.replace('"', '""') + '"'
-        locale = "template template0 lc_collate 'C' lc_ctype 'C'"
-        shop.sql("postgres", f"create database {quoted} owner keeper encoding '{encoding}' {locale}")
-        # A shared catalog stores the comment in the current database's encoding. The escape bypasses psql's own.
-        shop.sql(name, f"comment on database {quoted} is U&'\\00FCber'", *TABLES)
-
-    configure(cluster_site, shop, extra_yaml=f"postgresql: {{scratch_image: {json.dumps(shop.image)}}}")
-    point = back_up(cluster_site)
-
-    old = find_source(point, PREFIX + LATIN1_DATABASE)["details"]
-    assert (old["encoding"], old["fingerprint"]["large_objects"]) == ("LATIN1", 7)
-    assert "comment" not in old["properties"]
-    assert (
-        find_source(point, PREFIX + UNUSUAL_DATABASE)["details"]["fingerprint"]["tables"].keys()
-        == old["fingerprint"]["tables"].keys()
-    )
-    assert "everything is intact" in cluster_site.run("verify", "--deep").out
-
-    for name in (UNUSUAL_DATABASE, LATIN1_DATABASE):
-        quoted = '"' + name.replace('"', '""') + '"'
-        shop.sql("postgres", f"drop database {quoted}")

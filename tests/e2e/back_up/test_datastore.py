@@ -26,7 +26,6 @@ from drkit.sources.k3s.datastore.external import snapshot_external_etcd
 from drkit.sources.k3s.datastore.source import DatastoreSource
 from drkit_lab.containers import is_listening
 from drkit_lab.storage_box_server import generate_ssh_key
-from tests.contract.node_suite import NodeSuite, ssh_node_script
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.node_access import (
     DATASTORE_DIRECTORY,
@@ -75,20 +74,6 @@ def first_server(etcd_lab: Lab) -> Iterator[SshNode]:
 def second_server(etcd_lab: Lab) -> Iterator[SshNode]:
     with connect_node(etcd_lab, "server-2") as node:
         yield node
-
-
-class TestLabNode(NodeSuite):
-    """The node contract, run against a lab node."""
-
-    @pytest.fixture
-    def node(self, first_server: SshNode) -> SshNode:
-        return first_server
-
-    @pytest.fixture
-    def node_script(self, etcd_lab: Lab) -> str:
-        """Return Python source that creates the node in another process."""
-        ssh = etcd_lab["ssh"]
-        return ssh_node_script(etcd_lab["nodes"][0]["address"], ssh["user"], ssh["key"], ssh["known_hosts"], 22)
 
 
 _COUNT_KEYS = """

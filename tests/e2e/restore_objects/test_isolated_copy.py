@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.lab import lab_commands
+from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.site import PASSPHRASE, Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
@@ -47,16 +48,16 @@ spec:
 
 
 @pytest.fixture
-def lab(lab_user: LabUser) -> Iterator[dict[str, Any]]:
-    name = f"{lab_user.prefix}-copy"
-    try:
-        yield lab_user.run("up", "--agents", "1", "--workload", "--json", name=name).json()
-    finally:
-        lab_user.run("down", name=name)
+def mailer_lab(workload: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the shared lab, and remove the application and its copies afterwards."""
+    yield workload
+
+    namespaces = ("mailer", "mailer-closed", "mailer-open")
+    lab_commands.kubectl(workload, "delete", "namespace", *namespaces, "--ignore-not-found")
 
 
-def test_not_even_the_first_packet_leaves_a_copy(lab: dict[str, Any], site: Site) -> None:
-    server = lab["nodes"][0]
+def test_not_even_the_first_packet_leaves_a_copy(mailer_lab: dict[str, Any], site: Site) -> None:
+    server = mailer_lab["nodes"][0]
 
     def kubectl(command: str, stdin: str = "") -> str:
         argv = ["docker", "exec", "-i", server["container"], "k3s", "kubectl", *command.split()]
@@ -74,7 +75,7 @@ def test_not_even_the_first_packet_leaves_a_copy(lab: dict[str, Any], site: Site
 
         image = kubectl("-n docfast get deployment/docfast -o jsonpath={..image}").split()[0]
         kubectl("create -f -", APPLICATION.substitute(image=image, host=host, port=port))
-        back_up_objects(site, lab)
+        back_up_objects(site, mailer_lab)
 
         copy_to("mailer-closed")
 
