@@ -1,4 +1,4 @@
-"""Faults whose revert timer runs on a k3s server: cordon, drain, and provider faults with a host watchdog."""
+"""Faults whose revert timer runs on a k3s server: cordon, and provider faults with a host watchdog."""
 
 from __future__ import annotations
 
@@ -46,7 +46,6 @@ class TestCordon(NodeFaultSuite):
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Make the API accept requests without acting on them."""
         monkeypatch.setattr(HttpApi, "patch", lambda *_, **__: {})
-        monkeypatch.setattr(HttpApi, "evict", lambda *_, **__: True)
 
 
 @pytest.fixture

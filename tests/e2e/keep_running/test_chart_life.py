@@ -18,7 +18,6 @@ from docker import DockerClient
 from drkit.common.errors import NOT_SAFE
 from drkit_lab.image_build import concurrently
 from drkit_lab.packages import ensure_helm
-from drkit_lab.topology import docker_name
 from tests.support import ROOT
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
@@ -30,7 +29,6 @@ pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mar
 
 _SLOTS = "select count(*) from pg_replication_slots where slot_name like 'drkit%'"
 _JOB_SECONDS = 900
-_RECOVERY_SECONDS = 300
 _PRIMARY = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--")
 
 
@@ -78,15 +76,6 @@ def install_from_the_readme(world: World) -> AdminMachine:
 
 def list_points(machine: AdminMachine) -> dict[str, Any]:
     return {point["id"]: point for point in json.loads(machine.type("drkit points list --json"))["points"]}
-
-
-def kill(world: World, pod: Any) -> None:
-    """Send SIGKILL to all processes in the pod's container."""
-    container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
-    ctr = ["docker", "exec", docker_name(world.lab["name"], pod["spec"]["nodeName"]), "k3s", "ctr"]
-    subprocess.run(
-        [*ctr, "tasks", "kill", "--all", "--signal", "SIGKILL", container], check=True, timeout=_RECOVERY_SECONDS
-    )
 
 
 def archive_the_wal(world: World, machine: AdminMachine) -> None:

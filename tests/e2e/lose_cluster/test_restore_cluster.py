@@ -98,9 +98,6 @@ def test_restore_from_a_locked_copy_resumes_after_being_killed_in_each_step(
         assert result.json()["mode"] == "etcd"
         assert len(result.json()["attempts"]) == 1 + len(STEPS_TO_KILL)
 
-        repeated = wait_for_command(lost_cluster.start("--old-is-dead"))
-        assert repeated.status == 14, repeated
-
 
 def test_given_up_databases_come_back_with_the_printed_commands(lost_cluster: LostCluster) -> None:
     sources = [f"database/{DATABASE}/{site.database}" for site in SITES]
@@ -122,6 +119,9 @@ def test_given_up_databases_come_back_with_the_printed_commands(lost_cluster: Lo
         assert set(sources) <= {source["name"] for source in backup["point"]["sources"]}
 
         restore_a_deleted_object(lost_cluster)
+
+        repeated = wait_for_command(lost_cluster.start("--old-is-dead"))
+        assert repeated.status == 14, repeated
 
 
 def reboot_the_server_during_the_join(lost_cluster: LostCluster, child: subprocess.Popen[str]) -> None:

@@ -1,6 +1,6 @@
 """Third-party applications that judge a restore through their own API.
 
-``application.py`` has the protocol. ``as_process.py`` and ``in_lab.py`` run any application that follows it.
+``application.py`` has the protocol. ``as_process.py`` runs any application that follows it.
 Nothing is downloaded or built before a test starts one.
 """
 

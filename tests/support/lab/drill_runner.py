@@ -89,23 +89,6 @@ class DrillRunner:
 
         raise AssertionError(f"the drill was invalid {_MAX_ATTEMPTS} times: {reasons}")
 
-    def record_files(self) -> set[Path]:
-        return set((Path(self._user.env()["XDG_STATE_HOME"]) / "drkit" / "drills").glob("*.jsonl"))
-
-    def start_until_fault(self, name: str) -> subprocess.Popen[str]:
-        """Start a scenario with one fault and return once the fault is confirmed."""
-        before = self.record_files()
-        child = self.start("run", name)
-
-        def is_confirmed() -> bool:
-            return any(
-                '"phase":"confirmed"' in path.read_text(encoding="utf-8") for path in self.record_files() - before
-            )
-
-        until(lambda: is_confirmed() or child.poll() is not None, _SETTLED_SECONDS, every=0.1)
-        assert child.poll() is None, child.communicate()
-        return child
-
     def is_healthy(self) -> bool:
         status = finish(
             subprocess.Popen(
