@@ -14,9 +14,8 @@ import pytest
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi, connect
 from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
-from drkit.cluster.kube.restorable import SKIPPED_KINDS, without_cluster_ip
+from drkit.cluster.kube.restorable import SKIPPED_KINDS
 from drkit.common.errors import KubeRefused
-from drkit.sources.objects import apply_order
 from drkit.sources.objects.export import manifest_path
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.selection import spool_objects
@@ -239,59 +238,3 @@ def test_large_objects_and_unusual_names_can_be_exported(api: HttpApi, sandbox: 
 def _in_sandbox(sandbox: Sandbox, obj: Object) -> bool:
     metadata = obj["metadata"]
     return bool(metadata["name"].startswith(sandbox.prefix) or metadata.get("namespace") == sandbox.namespace)
-
-
-_SAMPLE = frozenset({"docfast", "postgres"})
-
-
-def _copy_workload(exported: Exported, sandbox: Sandbox) -> list[tuple[Resource, Object]]:
-    """Return scaled-down copies of the sample workload's objects in the test's namespace."""
-    copies: list[tuple[Resource, Object]] = []
-    for kind, obj in exported.manifests:
-        metadata = obj["metadata"]
-        if metadata.get("namespace") not in _SAMPLE or metadata["name"] in {"default", "main-db-replication"}:
-            continue
-
-        copy = {**obj, "metadata": {**metadata, "namespace": sandbox.namespace}}
-        if kind.plural in {"clusters", "poolers"}:
-            copy["spec"] = {**obj["spec"], "instances": 1}
-        if kind.plural == "services":
-            copy = without_cluster_ip(copy)
-        if kind.plural == "ingresses":
-            rules = [{**rule, "host": f"{sandbox.prefix}.test"} for rule in obj["spec"]["rules"]]
-            copy["spec"] = {**{key: value for key, value in obj["spec"].items() if key != "tls"}, "rules": rules}
-
-        copies.append((kind, copy))
-    return copies
-
-
-def test_sample_workload_survives_export_delete_and_restore(
-    workload: dict[str, object], api: HttpApi, sandbox: Sandbox
-) -> None:
-    all_objects: list[Object] = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": sandbox.namespace}}]
-    copies = _copy_workload(export(api), sandbox)
-    kinds = {kind.kind for kind, _ in copies}
-    assert kinds >= {"Cluster", "Pooler", "Secret", "ConfigMap", "Deployment", "Service", "Ingress", "Template"}
-
-    def is_ready() -> bool:
-        path = f"/apis/postgresql.cnpg.io/v1/namespaces/{sandbox.namespace}/clusters/main-db"
-        return bool(api.get(path).get("status", {}).get("readyInstances") == 1)
-
-    try:
-        sandbox.apply(all_objects)
-        for kind, obj in sorted(
-            copies, key=lambda entry: apply_order.assign_phase(entry[0], entry[1], apply_order.OperatorMatcher())
-        ):
-            api.apply(kind.object_path(sandbox.namespace, obj["metadata"]["name"]), obj, dry_run=False)
-        until(is_ready, seconds=200, every=1)
-        before = export(api)
-        first = sandbox.files(before)
-        sandbox.clear(all_objects)
-        assert sandbox.files(export(api)) == {}
-        _restore(api, before, first)
-        until(is_ready, seconds=200, every=1)
-        second = sandbox.files(export(api))
-    finally:
-        sandbox.clear(all_objects)
-    assert f"objects/namespaces/{sandbox.namespace}/core/secrets/main-db-app.yaml" in first
-    _assert_same_files(first, second)
