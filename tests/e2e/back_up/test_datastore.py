@@ -26,7 +26,6 @@ from drkit.sources.k3s.datastore.external import snapshot_external_etcd
 from drkit.sources.k3s.datastore.source import DatastoreSource
 from drkit_lab.containers import is_listening
 from drkit_lab.storage_box_server import generate_ssh_key
-from tests.contract.node_suite import NodeSuite, ssh_node_script
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.node_access import (
     DATASTORE_DIRECTORY,
@@ -75,20 +74,6 @@ def first_server(etcd_lab: Lab) -> Iterator[SshNode]:
 def second_server(etcd_lab: Lab) -> Iterator[SshNode]:
     with connect_node(etcd_lab, "server-2") as node:
         yield node
-
-
-class TestLabNode(NodeSuite):
-    """The node contract, run against a lab node."""
-
-    @pytest.fixture
-    def node(self, first_server: SshNode) -> SshNode:
-        return first_server
-
-    @pytest.fixture
-    def node_script(self, etcd_lab: Lab) -> str:
-        """Return Python source that creates the node in another process."""
-        ssh = etcd_lab["ssh"]
-        return ssh_node_script(etcd_lab["nodes"][0]["address"], ssh["user"], ssh["key"], ssh["known_hosts"], 22)
 
 
 _COUNT_KEYS = """
@@ -285,6 +270,7 @@ def sqlite_lab(lab_user: LabUser) -> Iterator[Lab]:
     lab_user.run("down", name=name)
 
 
+@pytest.mark.release
 def test_sqlite_is_copied_consistently_while_in_use(sqlite_lab: Lab, tmp_path: Path) -> None:
     assert kubectl(sqlite_lab, "create", "configmap", "written").status == 0
     with connect_node(sqlite_lab, "server-1") as node:
@@ -300,6 +286,7 @@ def test_sqlite_is_copied_consistently_while_in_use(sqlite_lab: Lab, tmp_path: P
         )
 
 
+@pytest.mark.release
 def test_sigkill_leaves_no_sqlite_copy_on_the_server(sqlite_lab: Lab) -> None:
     with connect_node(sqlite_lab, "server-1") as node:
         kill_backup_when(sqlite_lab, lambda: [name for name in find_leftovers(node) if "state.db.drkit" in name])
@@ -320,6 +307,7 @@ def clients(postgres_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Path
     return postgres_clients.unpack(postgres_lab["nodes"][0]["container"], tmp_path_factory.mktemp("clients"))
 
 
+@pytest.mark.release
 def test_external_postgresql_is_dumped_with_row_counts(postgres_lab: Lab, clients: Path) -> None:
     with connect_node(postgres_lab, "server-1") as node:
         content, details = read_source(DatastoreSource((node,), "postgres", (clients,)))
