@@ -36,7 +36,6 @@ from drkit.common.clock import Clock, format_timestamp
 from drkit.common.errors import BackupFailed, DrkitError, Interrupted
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
-from drkit.common.state import remove_orphans
 from drkit.common.text_format import first_lines, shorten
 from drkit.config.cluster_identity import expected_uid
 from drkit.config.model import Config
@@ -193,8 +192,6 @@ def _store_and_seal(
             point.warn(warning)
 
         ready, failed = prepare_all_vaults(config, vaults, site.vaults, clock, reporter)
-        if config.staging is not None and config.staging.exists():
-            remove_orphans(config.staging)  # the unencrypted temporary dumps of crashed runs
 
         signer = signing.load_or_create_signer(config, may_create=_may_create_key(config, ready.values()))
         point.date_after(ready.values())

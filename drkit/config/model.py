@@ -94,7 +94,7 @@ class Config(Model):
     stall_timeout: Annotated[Seconds, Field(gt=0)] = 900.0
     """How long one source may make no progress before it fails. A load gets this time again for each 100 MB."""
     staging: Path | None = None
-    """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
+    """A directory on a larger disk, for scratch servers and the volumes that are downloaded from a locked copy."""
     postgresql: PostgresqlConfig = PostgresqlConfig()
     verify: VerifyConfig = VerifyConfig()
     patches: Patches = []

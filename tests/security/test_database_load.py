@@ -134,84 +134,78 @@ def _schema(server: CaseServer) -> str:
     return re.sub(r"\\(un)?restrict .*", "", subprocess.check_output(argv, text=True))
 
 
-@pytest.mark.parametrize(("route", "exists"), [("dsn", False), ("pod", True), ("directory", False)])
+@pytest.mark.parametrize(("route", "exists"), [("dsn", False), ("pod", True)])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_load_runs_expressions_without_privileges(
-    source: CaseServer, target: CaseServer, tmp_path: Path, attack: str, route: str, exists: bool
+    source: CaseServer, target: CaseServer, attack: str, route: str, exists: bool
 ) -> None:
     _create(source, ATTACKS[attack])
     if exists:
         target.create(options="owner shop")
-    result = back_up(source.access(route), tmp_path).restore(target.access(route))
+    result = back_up(source.access(route)).restore(target.access(route))
     assert (result.refused, result.warnings) == ([], [])
     assert _privileges_of_traps(target) == {"f"}
     assert _schema(target) == _schema(source)
 
 
-def test_overloaded_function_cannot_give_a_literal_a_domain(
-    source: CaseServer, target: CaseServer, tmp_path: Path
-) -> None:
+def test_overloaded_function_cannot_give_a_literal_a_domain(source: CaseServer, target: CaseServer) -> None:
     script = """create function one(a text default nullif(concat('{1}', 1), '')) returns int
             language sql set work_mem = '1MB' as 'select 1';
         create function concat(checked[], int) returns text language sql as 'select null'"""
     _create(source, DOMAIN + script)
-    back_up(source.access(), tmp_path).restore(target.access())
+    back_up(source.access()).restore(target.access())
     assert _privileges_of_traps(target) == {"f"}
 
 
 @pytest.mark.parametrize("case", NEED_A_SUPERUSER)
-def test_objects_that_need_a_superuser_are_restored(
-    source: CaseServer, target: CaseServer, tmp_path: Path, case: str
-) -> None:
+def test_objects_that_need_a_superuser_are_restored(source: CaseServer, target: CaseServer, case: str) -> None:
     _create(source, f"reset role; {NEED_A_SUPERUSER[case]}")
-    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert back_up(source.access()).restore(target.access()).refused == []
     assert _schema(target) == _schema(source)
 
 
-def test_functions_of_tables_cost_no_extra_runs(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_functions_of_tables_cost_no_extra_runs(source: CaseServer, target: CaseServer) -> None:
     pair = "create table t{0} (id int); create function f{0}() returns setof t{0} language sql as 'table t{0}';"
     _create(source, "".join(map(pair.format, range(20))))
     with mock.patch.object(StoredDump, "run", autospec=True, side_effect=StoredDump.run) as run:
-        back_up(source.access(), tmp_path).restore(target.access())
+        back_up(source.access()).restore(target.access())
     assert run.call_count < 10
 
 
-def test_check_needs_no_function_of_the_owner(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_check_needs_no_function_of_the_owner(source: CaseServer, target: CaseServer) -> None:
     query = "$$select 1 / (not has_table_privilege('pg_authid', 'select'))::int$$"
     check = f"alter table item add check (query_to_xml({query}, true, true, '') is not null)"
     source.create(f"set role shop; {ITEM} {check}", "owner shop")
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     assert backup.restore(target.access()).refused == []
     assert verify_deep(backup).refused == ()
 
 
 @pytest.mark.parametrize("action", PREPARATIONS)
-def test_code_cannot_prepare_an_attack_on_later_statements(
-    source: CaseServer, target: CaseServer, tmp_path: Path, action: str
-) -> None:
+def test_code_cannot_prepare_an_attack_on_later_statements(source: CaseServer, target: CaseServer, action: str) -> None:
     early = """create table a_first (id int) partition by range ((id + trap()));
         create function public.now() returns timestamptz language sql as 'select pg_catalog.now()';"""
     _create(source, early + SUPERUSER_OBJECTS, PREPARATIONS[action])
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
     assert _privileges_of_traps(target) == {"f"}
     assert result.refused == []
     assert _schema(target) == _schema(source)
 
 
 @both_routes
-def test_changed_password_ends_the_load(source: CaseServer, target: CaseServer, tmp_path: Path, route: str) -> None:
+def test_changed_password_ends_the_load(source: CaseServer, target: CaseServer, route: str) -> None:
     _create(source, ATTACKS["index and foreign key"], "alter role session_user password 'known'")
     with pytest.raises(RestoreFailed, match="password"):
-        back_up(source.access(), tmp_path).restore(target.access(route))
+        back_up(source.access()).restore(target.access(route))
     assert target.databases() == []
 
 
 @both_routes
 def test_interrupted_load_is_removed_without_running_code(
-    source: CaseServer, target: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+    source: CaseServer, target: CaseServer, monkeypatch: pytest.MonkeyPatch, route: str
 ) -> None:
     _create(source, PARTITIONS + ATTACKS["index and foreign key"])
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     target.create(options="owner shop")
     with monkeypatch.context() as patch:
         patch.setattr(
@@ -226,7 +220,7 @@ def test_interrupted_load_is_removed_without_running_code(
 
 
 def test_table_that_the_owner_adds_during_the_load_gets_no_rows(
-    source: CaseServer, target: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    source: CaseServer, target: CaseServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source.create(f"set role shop; {ITEM}", "owner shop")
     target.create(options="owner shop")
@@ -238,21 +232,21 @@ def test_table_that_the_owner_adds_during_the_load_gets_no_rows(
         return try_in_transaction(load)
 
     monkeypatch.setattr(DumpLoad, "try_in_transaction", after_the_owner)
-    assert back_up(source.access(), tmp_path).load(target.access()).missing == {"public.item": 1}
+    assert back_up(source.access()).load(target.access()).missing == {"public.item": 1}
     assert "t" not in _privileges_of_traps(target)
 
 
-def test_owner_cannot_lock_the_role_out(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_owner_cannot_lock_the_role_out(source: CaseServer, target: CaseServer) -> None:
     _create(source, CHECK)
     target.create(options="owner shop connection limit 0")
     with pytest.raises(RestoreFailed, match="cannot connect"):
-        back_up(source.access(), tmp_path).restore(target.access())
+        back_up(source.access()).restore(target.access())
     assert _privileges_of_traps(target) == set()
 
 
 @both_routes
 def test_server_that_admits_no_new_role_is_loaded_with_a_warning(
-    source: CaseServer, lab_directory: Path, tmp_path: Path, route: str
+    source: CaseServer, lab_directory: Path, route: str
 ) -> None:
     """This also shows that the trap notices a superuser."""
     _create(source, CHECK)
@@ -260,6 +254,6 @@ def test_server_that_admits_no_new_role_is_loaded_with_a_warning(
     rules.write_text("host all postgres all scram-sha-256\nlocal all postgres scram-sha-256\n")
     rules.chmod(0o644)
     with start_server(lab_directory, versions.DEFAULT, **{"trap.armed": "on", "hba_file": str(rules)}) as target:
-        result = back_up(source.access(), tmp_path).restore(target.access(route))
+        result = back_up(source.access()).restore(target.access(route))
         assert_reported(result.warnings, ["ran with a superuser's privileges"])
         assert _privileges_of_traps(target) == {"t"}

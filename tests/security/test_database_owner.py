@@ -156,7 +156,7 @@ def route(request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: 
         pod: Any = LocalPod(postgres, lab_directory / "postgres")
         return lambda name: DatabaseInPod(pod, "postgres", "main-db-1", name)
     login = {"user": "archivist", "password": "archivist"} if request.param == "backup user" else {}
-    return lambda name: NetworkDatabase(_configured(postgres, name, **login), None, ())
+    return lambda name: NetworkDatabase(_configured(postgres, name, **login), ())
 
 
 def _configured(postgres: LabPostgres, database: str, **login: str) -> Dsn:
@@ -230,7 +230,7 @@ def test_swap_springs_the_trap_without_locks(
     name = attacker.create_trapped_database(SHOP)
     monkeypatch.setattr(dump, "lock_names", lambda *_, **__: attacker.run(name, SWAPS[swap]))
     with pytest.raises(SourceFailed, match="returned 0 rows"):  # too late: the query has been planned
-        _back_up(NetworkDatabase(_configured(postgres, name), None, ()), content=False)
+        _back_up(NetworkDatabase(_configured(postgres, name), ()), content=False)
     assert attacker.triggered_traps()
 
 
@@ -289,7 +289,7 @@ def test_names_and_rows_are_only_data(
     script = f"""create table {table} ({table} text); create table bare (); insert into bare default values;
         insert into {table} values ('\\.'), (E'\\n\\\\! touch {tmp_path}/ran\\r'), (null), (repeat('x', 200000))"""
     name = attacker.create_trapped_database(script, name="host=/none dbname='postgres' \\")
-    as_owner = NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), None, ())
+    as_owner = NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), ())
     for content in (False, True):
         tables = _back_up(route(name), content=content)
         assert {key: value["rows"] for key, value in tables.items()} == {f"public.{table}": 4, "public.bare": 1}
@@ -301,9 +301,7 @@ def test_row_security_cannot_hide_rows(attacker: Attacker, postgres: LabPostgres
     """If a policy applies to the backup's user, the backup fails instead of storing a subset."""
     name = attacker.create_trapped_database(TABLES + ATTACKS["row security"])
     with pytest.raises(SourceFailed, match="row-level security"):
-        _back_up(
-            NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), None, ()), content=False
-        )
+        _back_up(NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), ()), content=False)
 
 
 def test_role_setting_does_not_strip_passwords_from_globals(attacker: Attacker, postgres: LabPostgres) -> None:

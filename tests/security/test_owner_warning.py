@@ -13,11 +13,11 @@ OBJECTS = {
 }
 
 
-def test_owner_cannot_hide_behind_a_predefined_role(lab_directory: Path, tmp_path: Path) -> None:
+def test_owner_cannot_hide_behind_a_predefined_role(lab_directory: Path) -> None:
     with start_server(lab_directory) as server:
         server.create("create table trusted (id int)", "owner shop")
-        assert list(back_up(server.access(), tmp_path).entry.details["owners"]) == []
+        assert list(back_up(server.access()).entry.details["owners"]) == []
         for name, definition in OBJECTS.items():
             server.sql(f"set role pg_database_owner; create {name} {definition}")
-            assert list(back_up(server.access(), tmp_path).entry.details["owners"]) == ["shop"]
+            assert list(back_up(server.access()).entry.details["owners"]) == ["shop"]
             server.sql(f"drop {name}")

@@ -70,10 +70,10 @@ def huge_setting(scope: str) -> str:
 
 
 @both_routes
-def test_database_with_hostile_settings_comes_back(server: CaseServer, tmp_path: Path, route: str) -> None:
+def test_database_with_hostile_settings_comes_back(server: CaseServer, route: str) -> None:
     server.sql(f"set role shop; {hostile_script(NAME)}")
     access = server.access(route)
-    backup = back_up(access, tmp_path)
+    backup = back_up(access)
     server.sql(f"drop database {NAME} with (force)", "postgres")
 
     assert backup.restore(access).refused == []
@@ -110,7 +110,7 @@ def test_huge_setting_of_a_role_is_left_out_of_the_roles(server: CaseServer) -> 
 
 
 @both_routes
-def test_stranger_cannot_spoil_the_settings_of_a_database(server: CaseServer, tmp_path: Path, route: str) -> None:
+def test_stranger_cannot_spoil_the_settings_of_a_database(server: CaseServer, route: str) -> None:
     server.sql(f"revoke all on database {NAME} from public; alter database {NAME} set app.town = 'Kö\\ln'")
     server.sql("create database own template template0 encoding LATIN1 locale 'C'", "postgres")
     server.sql(
@@ -121,7 +121,7 @@ def test_stranger_cannot_spoil_the_settings_of_a_database(server: CaseServer, tm
         "own",
     )
 
-    backup = back_up(server.access(route), tmp_path)
+    backup = back_up(server.access(route))
 
     details = backup.entry.details
     assert_reported(details["warnings"], ["application_name of role stranger, search_path of role stranger"])

@@ -78,7 +78,7 @@ def server(lab_directory: Path) -> Iterator[CaseServer]:
 
 def prepare(server: CaseServer, directory: Path, attack: str, *, owner: str = "shop") -> CaseBackup:
     server.create(f"set role shop; {SCHEMA} reset role; alter table account owner to {owner}", "owner shop")
-    backup = back_up(server.access(), directory)
+    backup = back_up(server.access())
     server.sql(f"set role shop; {attack}; alter sequence calls restart")
     return backup
 
@@ -116,9 +116,9 @@ def test_expression_cannot_regain_privileges(server: CaseServer, tmp_path: Path,
     assert server.sql("select to_regclass('back')") == [(None,)]
 
 
-def test_swapped_schema_gives_no_table_to_a_superuser(server: CaseServer, tmp_path: Path) -> None:
+def test_swapped_schema_gives_no_table_to_a_superuser(server: CaseServer) -> None:
     server.create("create table account as select 1 as id", "owner shop")
-    backup = back_up(server.access(), tmp_path)
+    backup = back_up(server.access())
     server.sql("set role shop; create schema decoy; create table decoy.back (id int)")
     with ThreadPoolExecutor(1) as pool, server.postgres.dsn(NAME).connect() as owner:
         owner.execute("set role shop; begin; create table public.back ()")  # the restore has to wait for the name
@@ -132,13 +132,13 @@ def test_swapped_schema_gives_no_table_to_a_superuser(server: CaseServer, tmp_pa
     assert server.sql("select id from moved.back") == [(1,)]
 
 
-def test_swapped_type_runs_no_code_when_the_new_table_is_analyzed(server: CaseServer, tmp_path: Path) -> None:
+def test_swapped_type_runs_no_code_when_the_new_table_is_analyzed(server: CaseServer) -> None:
     server.create(
         f"""set role shop; {SCHEMA} drop table account; create type span as enum ('[1,2]'); reset role;
         create table account as select '[1,2]'::span""",
         "owner shop",
     )
-    backup = back_up(server.access(), tmp_path)
+    backup = back_up(server.access())
     server.sql("""set role shop; alter type span rename to old_span;
         create function distance(int, int) returns float8 immutable language sql as 'select public.trap()';
         create type span as range (subtype = int, subtype_diff = distance)""")
@@ -208,17 +208,17 @@ def test_owner_needs_no_privileges_on_the_new_schema(server: CaseServer, tmp_pat
     assert restore(server, backup, name="private.back") == 2
 
 
-def test_default_is_not_taken_for_a_column(server: CaseServer, tmp_path: Path) -> None:
+def test_default_is_not_taken_for_a_column(server: CaseServer) -> None:
     server.create("""create table account (tags text[] default array['a', 'b int); alter role shop createdb; --'],
         odd int[] default array[1, 2 + 3]); insert into account default values""")
-    assert restore(server, back_up(server.access(), tmp_path)) == 1
+    assert restore(server, back_up(server.access())) == 1
     assert server.sql("table back") == server.sql("table account")
 
 
-def test_values_arrive_unchanged(server: CaseServer, tmp_path: Path) -> None:
+def test_values_arrive_unchanged(server: CaseServer) -> None:
     server.create(r"""create table account (t text, fields char(3), b bytea, j json, f float8, bits bit(2),
             pair text[] generated always as (array[t, ',']) stored);
         insert into account values ('', 'a', '\x005c', '{"a":  "\""}', 0.1, '01'), (e' ("\\,\n', '', '', 'null', 'nan',
             null), (null, null, null, null, null, null)""")
-    assert restore(server, back_up(server.access(), tmp_path)) == 3
+    assert restore(server, back_up(server.access())) == 3
     assert server.sql("select r::text from back r") == server.sql("select r::text from account r")

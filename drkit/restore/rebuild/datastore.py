@@ -21,7 +21,6 @@ import shlex
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import gettempdir
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import K3sSettings
@@ -278,7 +277,7 @@ def restore_postgresql(
         return
 
     with ExitStack() as stack:
-        server = NetworkDatabase(tunnel_to_postgresql(stack, node, settings), None, bin_dirs)
+        server = NetworkDatabase(tunnel_to_postgresql(stack, node, settings), bin_dirs)
         was_started = node.read(STARTED_STAMP) == stamp
         _ensure_database(server)
 
@@ -313,7 +312,7 @@ def _load(server: NetworkDatabase, archive: DatastoreArchive) -> None:
     with database_session(server) as session:
         major = max(programs.client_major(DumpDetails.of(archive.source)), server_major(session))
 
-    with open_stored_dump(archive.vault, archive.source, Path(gettempdir()), None) as dump:
+    with open_stored_dump(archive.vault, archive.source, None) as dump:
         # The table must belong to the role that k3s connects as, regardless of its original owner.
         options = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
         dump.run_atomically(server.pg_restore(major), dump.toc.entries, *options)

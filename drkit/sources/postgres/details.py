@@ -264,7 +264,7 @@ class DumpDetails(ContinuousDetails):
     server_identity: str = ""
     """The PostgreSQL server's system identifier, or its address if the backup could not read that."""
     dump_format: str = ""
-    """``CUSTOM_FORMAT`` or ``DIRECTORY_FORMAT`` of ``client.database_access``."""
+    """``CUSTOM_FORMAT`` of ``client.database_access``."""
     instance: DumpedInstance = DumpedInstance()
     """Its fields are empty unless CloudNativePG runs the server."""
     pod_server: PodServer | None = None

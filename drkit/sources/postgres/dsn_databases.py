@@ -65,7 +65,6 @@ def dsn_sources(config: Config) -> list[Source]:
                 dsn=dsn,
                 content_checksums=config.fingerprints == "content",
                 continuous=bool(entry.continuous),
-                staging=config.staging,
                 bin_dirs=tuple(config.postgresql.bin_dirs),
                 vaults=tuple(entry.vaults),
                 server_reached=reached[dsn.server_address],
@@ -133,8 +132,6 @@ class DatabaseSource:
     _: KW_ONLY
     content_checksums: bool
     """Whether the fingerprint has a checksum of each table, in addition to its row count."""
-    staging: Path | None
-    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
     bin_dirs: tuple[Path, ...]
     continuous: bool = False
     """Whether the PostgreSQL server's WAL is archived too."""
@@ -145,12 +142,11 @@ class DatabaseSource:
 
     @property
     def file_name(self) -> str:
-        """The file name. ``pg_restore`` reads a ``.dump`` directly, and a ``.tar`` after unpacking."""
-        return "database.dump" if self.staging is None else "database.tar"
+        return "database.dump"
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        access = NetworkDatabase(self.dsn, self.staging, self.bin_dirs)
+        access = NetworkDatabase(self.dsn, self.bin_dirs)
         with ExitStack() as stack:
             with _classify_errors(self.server_reached):
                 stream = stack.enter_context(open_dump(access, checksums=self.content_checksums))

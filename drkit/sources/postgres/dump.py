@@ -20,10 +20,9 @@ import logging
 import os
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from drkit.cluster.sql.redaction import public_messages
@@ -34,7 +33,6 @@ from drkit.cluster.sql.session import (
     UNDEFINED_SCHEMA,
     UNDEFINED_TABLE,
     ManagedSession,
-    RowTotals,
     StatementFailed,
 )
 from drkit.common import process
@@ -42,7 +40,7 @@ from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import FilteredStream, background_stream, widen_pipe
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import dump_format, extensions, fingerprints, system_catalog
-from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
+from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT, DumpProcess, DumpSource
 from drkit.sources.postgres.client.programs import describe_outdated_dump, major_version
 from drkit.sources.postgres.database_settings import describe_unreadable_settings
 from drkit.sources.postgres.details import (
@@ -79,7 +77,7 @@ _HINTS = {
     "permission denied": "back up as the owner or a superuser, or run: GRANT pg_read_all_data TO …",
     "may lack SELECT privilege": "back up as the owner or a superuser, or run: GRANT pg_read_all_data TO …",
     "out of shared memory": "a dump locks every table: raise max_locks_per_transaction and restart the server",
-    "too many connections": "a dump needs two connections, or four with staging: raise the connection limit",
+    "too many connections": "a dump needs two connections: raise the connection limit",
     "conflict with recovery": "set hot_standby_feedback = on and raise max_standby_streaming_delay on the standby",
     "invalid byte sequence": "rename the objects whose names are not valid in UTF-8",
 }
@@ -194,7 +192,7 @@ class DatabaseDump:
             clock_offset_seconds=round(server.clock_offset_seconds),  # a signature must not depend on float formatting
             server_identity=server.identity or self.access.address,
             snapshot=self._snapshot,
-            dump_format=self.access.dump_format,
+            dump_format=CUSTOM_FORMAT,
         ).document()
 
     def abort(self) -> None:
@@ -285,18 +283,16 @@ class DatabaseDump:
         This runs in a thread. ``self._stream`` raises its errors in ``finish``, and returns its result as ``details``.
         """
         blocks = _forward_blocks(incoming, write)
-        directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
 
         try:
-            # A directory dump is forwarded as a tar archive, and inspected in its files on disk.
-            reader = DumpReader(blocks if directory is None else dump_format.file_blocks(directory / "toc.dat"))
+            reader = DumpReader(blocks)
             toc = reader.read_toc()
             self._client_version = toc.client_version
 
             if not self._locks_everything:  # by now, pg_dump has locked the tables
                 self._require_unchanged(list_replaced_names(self._session))
 
-            return {"tables": self._count_rows(toc, reader, directory), "sequences": self._read_sequences(toc)}
+            return {"tables": self._count_rows(toc, reader), "sequences": self._read_sequences(toc)}
         except UnsupportedDump as error:  # the only InvalidDump that does not fail the backup
             self._warnings.append(
                 f"{error}: this version of drkit can only extract the dump (--output), for pg_restore"
@@ -311,7 +307,7 @@ class DatabaseDump:
             for _ in blocks:
                 pass
 
-    def _count_rows(self, toc: Toc, reader: DumpReader, directory: Path | None) -> dict[str, TableFingerprint]:
+    def _count_rows(self, toc: Toc, reader: DumpReader) -> dict[str, TableFingerprint]:
         """Return the fingerprint of each table in the catalog. Raise ``InvalidDump`` if the dump has missed one."""
         totals = {table.name: fingerprints.new_totals(table, checksums=self._checksums) for table in self._tables}
         names_by_oid = {b"%d" % table.oid: table.name for table in self._tables if not table.unlogged_on_standby}
@@ -322,10 +318,7 @@ class DatabaseDump:
                 names_by_entry[entry.id] = names_by_oid[entry.oid]
 
         totals_by_entry = {entry_id: totals[name] for entry_id, name in names_by_entry.items()}
-        if directory is None:
-            dumped_entries = reader.count_rows(totals_by_entry)
-        else:
-            dumped_entries = _count_rows_in_files(toc, directory, totals_by_entry)
+        dumped_entries = reader.count_rows(totals_by_entry)
 
         dumped_names = {name for entry_id, name in names_by_entry.items() if entry_id in dumped_entries}
         if missing := set(names_by_oid.values()) - dumped_names:
@@ -424,13 +417,3 @@ def _forward_blocks(incoming: int, write: Callable[[bytes], None]) -> Iterator[b
             # pg_dump writes 4 kB at a time, and each block has a fixed cost. A pause lets a larger block gather.
             if len(block) < _GATHER_BYTES:
                 time.sleep(_GATHER_SECONDS)
-
-
-def _count_rows_in_files(toc: Toc, directory: Path, totals: Mapping[int, RowTotals]) -> set[int]:
-    """Do for a directory dump what ``DumpReader.count_rows`` does for a stream."""
-    for entry in toc.entries:
-        if entry.id in totals:
-            blocks = dump_format.file_blocks(directory / entry.file_name)
-            dump_format.add_rows(blocks, totals[entry.id])
-
-    return set(totals)

@@ -4,8 +4,7 @@ A backup reads pg_dump's output with ``DumpReader`` to count its rows. A restore
 it a changed TOC, followed by the original data. The functions at the end of this file rewrite the SQL of entries that
 the target's PostgreSQL server would refuse. "Archive" is pg_dump's word for a dump here, not a Borg archive.
 
-A dump in the custom format has three parts. In a directory dump, ``toc.dat`` has the first two, and each table's data
-is a file of its own.
+A dump in the custom format has three parts.
 
 1. The *header*: ``PGDMP``, three bytes of version, one byte each for the size of an integer, the size of an offset and
    the format. Then follow the compression, the time, the database's name, and the versions of the server and pg_dump.
@@ -25,9 +24,8 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import NamedTuple
 
 from drkit.cluster.sql.session import RowTotals
@@ -67,7 +65,6 @@ _MAX_TOC_BYTES = 512 * 1024**2
 _STRING_OVERHEAD_BYTES = 24
 """Counted for each string, so that the limit applies to memory even if a TOC consists of empty entries."""
 _MAX_ID_DIGITS = 9
-_FILE_BLOCK_BYTES = 256 * 1024
 
 # Most versions write each row as one chunk: a sign byte, four bytes of length, and the line. Matching many short rows
 # at once is several times faster than a loop, so _RUNS has a pattern each for 64 rows, 8 rows and 1 row.
@@ -151,12 +148,7 @@ class TocEntry:
     dependencies: tuple[int, ...]
     """The ids of the entries that this one needs."""
     location: bytes
-    """The encoded offset or file name of the data."""
-
-    @property
-    def file_name(self) -> str:
-        """The file with the data, in a directory dump."""
-        return self.location[_INT_BYTES:].decode()
+    """The encoded offset of the data."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -242,7 +234,7 @@ class DumpReader:
             UnsupportedDump: the format's version is unknown, or the TOC needs too much memory.
         """
         header = self._take(_FIXED_HEADER_BYTES)
-        if not header.startswith(b"PGDMP"):
+        if not header.startswith(b"PGDMP") or header[_FORMAT_AT] != _CUSTOM_FORMAT:
             raise InvalidDump("the input does not appear to be a valid archive")
 
         major, minor = header[_VERSION_AT]
@@ -259,8 +251,7 @@ class DumpReader:
         header += b"".join(map(_encode_string, (database, server_version, client_version)))
         client_release, _, _ = client_version.decode(errors="replace").partition(" ")
 
-        offset_bytes = header[_OFFSET_SIZE_AT] if header[_FORMAT_AT] == _CUSTOM_FORMAT else None
-        entries = self._read_entries(version, offset_bytes)
+        entries = self._read_entries(version, header[_OFFSET_SIZE_AT])
         setup = tuple(entry for entry in entries if entry.kind in _SETUP_KINDS)
 
         return Toc(
@@ -271,8 +262,7 @@ class DumpReader:
             entries=tuple(entry for entry in entries if entry.kind not in _SETUP_KINDS),
         )
 
-    def _read_entries(self, version: tuple[int, int], offset_bytes: int | None) -> list[TocEntry]:
-        """Read all entries. ``offset_bytes`` is None for a directory dump, whose entries have file names instead."""
+    def _read_entries(self, version: tuple[int, int], offset_bytes: int) -> list[TocEntry]:
         entries = []
         section = PRE_DATA
         for _ in range(self._read_integer()):
@@ -282,7 +272,7 @@ class DumpReader:
 
         return list(self._name_granted_large_objects(entries))
 
-    def _read_entry(self, version: tuple[int, int], offset_bytes: int | None, previous_section: int) -> TocEntry:
+    def _read_entry(self, version: tuple[int, int], offset_bytes: int, previous_section: int) -> TocEntry:
         relation_kind_bytes = _INT_BYTES if version >= _RELATION_KIND_SINCE else 0
 
         # The arguments must stay in this order, which is that of the fields in the archive.
@@ -302,7 +292,7 @@ class DumpReader:
             storage=_encode_string(self._read_string()) + self._take(relation_kind_bytes),
             owner=self._read_string(),
             dependencies=self._read_dependencies(),
-            location=self._read_location(offset_bytes),
+            location=self._take(1 + offset_bytes),  # the first byte says whether the offset is known
         )
 
     def _read_section(self, default: int) -> int:
@@ -313,13 +303,6 @@ class DumpReader:
         """Read strings up to a null, and return the ids among them. The first is the obsolete field "with OIDs"."""
         strings = iter(self._read_string, None)
         return tuple(int(text) for text in strings if text.isdigit() and len(text) <= _MAX_ID_DIGITS)
-
-    def _read_location(self, offset_bytes: int | None) -> bytes:
-        if offset_bytes is None:
-            file_name = self._read_string()
-            return _encode_string(file_name)
-
-        return self._take(1 + offset_bytes)  # the first byte says whether the offset is known
 
     def _name_granted_large_objects(self, entries: Sequence[TocEntry]) -> Iterator[TocEntry]:
         """Turn the privileges of each group of large objects into statements that need no other entry.
@@ -355,7 +338,7 @@ class DumpReader:
                 self._skip_large_objects()
             elif entry_id in totals:
                 table_totals = totals[entry_id]
-                add_rows(self._row_chunks(table_totals), table_totals)
+                _add_rows(self._row_chunks(table_totals), table_totals)
             else:
                 self._skip_chunks()
 
@@ -465,7 +448,7 @@ class DumpReader:
         return self._read_string() or b""
 
 
-def add_rows(blocks: Iterable[bytes], totals: RowTotals) -> None:
+def _add_rows(blocks: Iterable[bytes], totals: RowTotals) -> None:
     """Add one table's data as pg_dump writes it, with its end marker, to the totals.
 
     Raises:
@@ -482,13 +465,6 @@ def add_rows(blocks: Iterable[bytes], totals: RowTotals) -> None:
 
     # The lines of the end marker were counted as rows, so take them out again.
     totals.add(_END_OF_ROWS.splitlines(keepends=True), sign=-1)
-
-
-def file_blocks(path: Path) -> Generator[bytes]:
-    """Yield the content of a file in a directory dump."""
-    with path.open("rb") as file:
-        while block := file.read(_FILE_BLOCK_BYTES):
-            yield block
 
 
 def _with_large_objects(privileges: TocEntry, oids: bytes) -> TocEntry:
@@ -546,20 +522,16 @@ def copy_archive(toc: Toc, entry: TocEntry, copies: Sequence[bytes]) -> bytes:
 
     Each COPY fails on its own, which lets a restore find the rows that PostgreSQL refuses.
     """
-    # The TOC may be that of a directory dump, so the format and all locations are replaced.
-    header = toc.header[:_FORMAT_AT] + bytes([_CUSTOM_FORMAT]) + toc.header[_FORMAT_AT + 1 :]
     location = _OFFSET_UNKNOWN + bytes(toc.header[_OFFSET_SIZE_AT])
-    setup = tuple(replace(item, location=location) for item in toc.setup)
-    custom_toc = replace(toc, header=header, setup=setup)
 
     entries = []
     blocks = []
-    first_id = max(item.id for item in setup) + 1
+    first_id = max(item.id for item in toc.setup) + 1
     for entry_id, data in enumerate(copies, first_id):
         entries.append(replace(entry, id=entry_id, dependencies=(), location=location))
         blocks.append(_encode_data_block(entry_id, chunks=[data]))
 
-    return custom_toc.serialize(entries, session_setup="") + b"".join(blocks)
+    return toc.serialize(entries, session_setup="") + b"".join(blocks)
 
 
 def _encode_entry(entry: TocEntry) -> bytes:

@@ -208,7 +208,7 @@ def _session(source: _Database) -> Iterator[SqlSession]:
     """Open a session that can write despite the switch."""
     access: NetworkDatabase | DatabaseInPod
     if isinstance(source, DatabaseSource):
-        access = NetworkDatabase(source.dsn, staging=None, bin_dirs=())
+        access = NetworkDatabase(source.dsn, bin_dirs=())
     elif isinstance(source, PodDatabaseSource):
         access = source.find_client().with_database(source.database)
     else:

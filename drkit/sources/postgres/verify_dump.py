@@ -33,7 +33,7 @@ from drkit.sources.downloads.consent import with_download_hint
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
+from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DatabaseProperties, DumpDetails, GlobalsDetails, PodServer
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump
 from drkit.sources.postgres.load.result import LoadResult, RefusedKind, RefusedObject
@@ -41,7 +41,7 @@ from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.scratch import container, start
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement, store_source_settings
-from drkit.sources.postgres.stored_dump import read_globals, unpack_dump
+from drkit.sources.postgres.stored_dump import read_globals
 from drkit.sources.postgres.table_digests import ScriptDigester, TableDigest, diff_digests
 from drkit.vault.points.archive_reader import checked_blocks
 from drkit.vault.points.descriptor import SourceEntry
@@ -54,7 +54,6 @@ _log = logging.getLogger(__name__)
 
 _BLOCK_BYTES = 256 * 1024
 _MAX_SHOWN = 20
-_CHMOD_SECONDS = 600.0
 _RESTORE_ELSEWHERE_HINT = "test it on a server that is configured like the original: drkit restore --to TARGET"
 
 _NEEDS_ENVIRONMENT = re.compile(
@@ -415,17 +414,7 @@ def _load_and_digest(
         dsn = target.with_login(login)
         return LocalPgRestore(pg_restore, dsn), PsycopgSession(dsn.connect())
 
-    with ExitStack() as stack:
-        directory = None
-        if DumpDetails.of(source).dump_format == DIRECTORY_FORMAT:
-            directory = stack.enter_context(unpack_dump(call.vault, source, scratch.dumps, call.task))
-            # pg_restore may run as the server's user. The enclosing directory is private.
-            process.run(["chmod", "--recursive", "a+rX", str(directory.parent)], deadline=_CHMOD_SECONDS)
-
-            argv = [*print_script, str(directory)]
-            archived.update(_digest_output("pg_restore", argv, process.clean_environment(), source))
-
-        dump = stack.enter_context(closing(StoredDump(directory or read_from_vault, source.size)))
+    with closing(StoredDump(read_from_vault, source.size)) as dump:
         load = DumpLoad(dump, LocalPgRestore(pg_restore, target), session, DumpDetails.of(source))
         load.load_in_sections(log_in, jobs=1)
 

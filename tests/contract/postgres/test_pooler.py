@@ -18,12 +18,12 @@ def test_transaction_mode_is_refused(postgres: LabPostgres, database: Callable[.
         pooler(postgres.dsn(database()), by_transaction=True) as dsn,
         pytest.raises(SourceFailed, match="transaction mode"),
     ):
-        NetworkDatabase(dsn, None, ()).connect()
+        NetworkDatabase(dsn, ()).connect()
 
 
 def test_session_mode_is_accepted(postgres: LabPostgres, database: Callable[..., str]) -> None:
     with pooler(postgres.dsn(database()), by_transaction=False) as dsn:
-        session = NetworkDatabase(dsn, None, ()).connect()
+        session = NetworkDatabase(dsn, ()).connect()
         session.execute("set search_path = ''")
         assert session.execute("show search_path").fetchone() == ('""',)
         session.close()

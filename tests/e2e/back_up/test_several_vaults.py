@@ -105,20 +105,18 @@ def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], sm
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("directory_format", [False, True])
 def test_damage_late_in_a_dump_falls_back(
-    site: Site, database: Callable[..., str], absent_database: Callable[..., str], directory_format: bool
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
     """Rows of the first copy that were loaded already are discarded, in a staging database and in an existing one."""
     sources = {"shop": database(LARGE_TABLE_SQL)}
-    extra_yaml = "staging: staging" if directory_format else ""
-    site.write(sources, other_vaults={"offsite": "offsite"}, extra_yaml=extra_yaml)
+    site.write(sources, other_vaults={"offsite": "offsite"})
     site.run("backup")
     large = [chunk for chunk in borg_segments.chunks(site.vault) if len(chunk.entry) > 100_000]
     assert len(large) > 1
     large[-1].flip_bit()
     for target in (absent_database(), database()):
-        site.write(sources, targets={"shop": target}, other_vaults={"offsite": "offsite"}, extra_yaml=extra_yaml)
+        site.write(sources, targets={"shop": target}, other_vaults={"offsite": "offsite"})
         assert "using the archive in vault offsite" in site.run("restore", "--to", "spare").err
         with site.connect(target) as connection:
             assert connection.execute("select count(*) from bulky").fetchone() == (3000,)

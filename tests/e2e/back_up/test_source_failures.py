@@ -14,7 +14,6 @@ from psycopg import sql
 from drkit_lab.ports import free_port
 from tests.support.processes import find_descendants, is_alive
 from tests.support.site import Site, finish
-from tests.support.stages import variants
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
@@ -97,14 +96,12 @@ def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
 
 
 @pytest.mark.parametrize("is_large", [pytest.param(False, marks=pytest.mark.hours), True], ids=["small", "large"])
-@pytest.mark.parametrize("staging", variants(["", "staging: dumps\n"], in_ci=[""]), ids=["stream", "directory"])
 def test_dump_is_repeated_after_its_server_restarted(
-    site: Site, database: Callable[..., str], staging: str, *, is_large: bool
+    site: Site, database: Callable[..., str], *, is_large: bool
 ) -> None:
     """A proxy stands in for the restart: it closes its connections, and then refuses new ones for a while."""
     name = database(LARGE_TABLE_SQL if is_large else "create table t as select generate_series(1, 300000) as id")
-    site.write({"shop": name}, extra_yaml=staging)
-    (site.path / "dumps").mkdir()
+    site.write({"shop": name})
     with cutting_proxy(site.postgres.port) as proxy:
         (site.path / "from-0.dsn").write_text(replace(site.postgres, port=proxy.port).address(name))
         proxy.cut_after(12_000_000 if is_large else 1_000_000, downstream=True)

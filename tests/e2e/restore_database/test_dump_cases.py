@@ -66,18 +66,16 @@ def each_case_by(*routes: tuple[str, bool]) -> pytest.MarkDecorator:
 
 
 @each_case_by(("pod", True))  # test_deep_verification loads each case into a new database
-def test_case_is_restored(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
-) -> None:
-    assert_restored(case, old_server, new_server, tmp_path, route=route, exists=exists)
+def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool) -> None:
+    assert_restored(case, old_server, new_server, route=route, exists=exists)
 
 
 @pytest.mark.hours
-@each_case_by(("dsn", False), ("dsn", True), ("pod", False), ("workload", False), ("directory", False))
+@each_case_by(("dsn", False), ("dsn", True), ("pod", False), ("workload", False))
 def test_case_is_restored_by_the_other_routes(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
+    old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool
 ) -> None:
-    assert_restored(case, old_server, new_server, tmp_path, route=route, exists=exists)
+    assert_restored(case, old_server, new_server, route=route, exists=exists)
 
 
 _VERIFIED_CASES = sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects"})
@@ -85,20 +83,20 @@ _VERIFIED_CASES = sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects
 
 # The scratch server is loaded by the same code as a target, where CI restores every case.
 @pytest.mark.parametrize("case", variants(_VERIFIED_CASES, in_ci=_VERIFIED_CASES[::12]))
-def test_deep_verification(old_server: CaseServer, tmp_path: Path, case: str) -> None:
-    assert_verified(case, old_server, tmp_path)
+def test_deep_verification(old_server: CaseServer, case: str) -> None:
+    assert_verified(case, old_server)
 
 
 @both_routes
 def test_server_settings_apply_and_tablespaces_fall_back(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str
+    old_server: CaseServer, new_server: CaseServer, route: str
 ) -> None:
     old_server.sql("create tablespace fast location ''", "postgres")
     try:
         old_server.create("""create table sale tablespace fast as select timestamptz '2026-03-01 02:00+00' as at;
             create index on sale (at) tablespace fast;
             create materialized view days as select at::date::text from sale""")
-        backup = back_up(old_server.access(route), tmp_path)
+        backup = back_up(old_server.access(route))
     finally:
         old_server.clear()
         old_server.sql("drop tablespace fast", "postgres")
@@ -108,24 +106,22 @@ def test_server_settings_apply_and_tablespaces_fall_back(
     assert new_server.sql("table days") == [("2026-02-28",)]
 
 
-def test_owner_restores_into_a_prepared_database(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
-) -> None:
+def test_owner_restores_into_a_prepared_database(old_server: CaseServer, new_server: CaseServer) -> None:
     prepared = "create schema extensions; create extension pgcrypto schema extensions;"
     enable_row_security = "alter table invoice enable row level security, force row level security"
     revoke = "revoke all on invoice, invoice_id_seq from shop"
     old_server.create(f"{prepared} set role shop; {INVOICES} {enable_row_security}; {revoke}", "owner shop")
     new_server.create(prepared, "owner shop")
-    result = back_up(old_server.access(), tmp_path).restore(new_server.access(user="shop"))
+    result = back_up(old_server.access()).restore(new_server.access(user="shop"))
     assert result.refused == []
     assert_reported(result.warnings, ["skipped the comment on EXTENSION pgcrypto: must be owner"])
     assert new_server.sql("select relforcerowsecurity from pg_class where relname = 'invoice'") == [(True,)]
 
 
-def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: CaseServer, tmp_path: Path) -> None:
+def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create("create table item as select 1")
     new_server.create(options="owner shop")
-    backup = back_up(old_server.access(), tmp_path)
+    backup = back_up(old_server.access())
     access = new_server.access(user="shop")
     refused: list[Any] = []
     script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
@@ -138,13 +134,11 @@ def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: 
 
 
 @both_routes
-def test_refused_table_does_not_cost_the_others(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str
-) -> None:
+def test_refused_table_does_not_cost_the_others(old_server: CaseServer, new_server: CaseServer, route: str) -> None:
     old_server.create(f"""{INVOICES} create domain pg_catalog.only_here as int;
         create table odd (id serial, value only_here); insert into odd default values""")
     new_server.clear()
-    backup = back_up(old_server.access(route), tmp_path)
+    backup = back_up(old_server.access(route))
     result = backup.restore(new_server.access(route))
     assert result.missing == {"public.odd": 1}
     assert {"table public.odd", "rows of public.odd"} <= {item.what for item in result.refused}
@@ -179,11 +173,11 @@ def bound_extension(old_server: CaseServer) -> Iterator[str]:
 @pytest.mark.alone
 @both_routes
 def test_extension_bound_to_the_database_name(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, bound_extension: str, route: str
+    old_server: CaseServer, new_server: CaseServer, bound_extension: str, route: str
 ) -> None:
     old_server.create(f"{INVOICES} create extension {bound_extension}; insert into task values (1)")
     new_server.clear()
-    backup = back_up(old_server.access(route), tmp_path)
+    backup = back_up(old_server.access(route))
     assert backup.restore(new_server.access(route)).refused == []
     assert (new_server.databases(), new_server.sql("table task")) == ([NAME], [(1,)])
     report = verify_deep(backup)
@@ -192,14 +186,14 @@ def test_extension_bound_to_the_database_name(
 
 
 @pytest.mark.hours
-def test_newer_client_programs(lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_client_programs(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Since version 17, pg_restore sends a setting that older servers do not know."""
     find = programs.find_client
     monkeypatch.setattr(programs, "find_client", lambda name, _, extra: find(name, versions.DEFAULT, extra))
 
     with start_server(lab_directory, versions.OLDEST) as case_server:
         case_server.create(INVOICES + "create index on invoice (id)")
-        backup = back_up(case_server.access(), tmp_path)
+        backup = back_up(case_server.access())
         assert f"needs pg_restore {versions.DEFAULT}" in backup.entry.details["warnings"][0]
         for prepare in (case_server.clear, case_server.create):
             prepare()
@@ -209,11 +203,11 @@ def test_newer_client_programs(lab_directory: Path, tmp_path: Path, monkeypatch:
         assert verify_deep(backup).problems == ()
 
 
-def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseServer, tmp_path: Path) -> None:
+def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create(f"{INVOICES} create unlogged table basket (id serial); insert into basket default values")
     old_server.sql("create database drkit_drill", "postgres")
     with standby(old_server.postgres, old_server.directory / "standby") as dsn:
-        backup = back_up(NetworkDatabase(dsn.with_database(NAME), None, ()), tmp_path)
+        backup = back_up(NetworkDatabase(dsn.with_database(NAME), ()))
     assert_reported(backup.entry.details["warnings"], ["will be empty: public.basket"])
     new_server.clear()
     assert backup.restore(new_server.access()).refused == []
@@ -224,7 +218,7 @@ def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseSer
 @both_routes
 @pytest.mark.parametrize("exists", [False, True])
 def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str, exists: bool
+    old_server: CaseServer, new_server: CaseServer, route: str, exists: bool
 ) -> None:
     """PostgreSQL does not drop a database that has a subscription."""
     subscription = "create subscription feed connection 'host=/none' publication stock with (connect = false);"
@@ -233,7 +227,7 @@ def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
     empty = new_server.sql(SCHEMA)
     if not exists:
         new_server.clear()
-    backup = back_up(old_server.access(route), tmp_path)
+    backup = back_up(old_server.access(route))
     access = new_server.access(route)
     with pytest.raises(RestoreFailed, match="refused foreign key"):
         backup.load(access, strict=True)
@@ -243,12 +237,10 @@ def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
     assert new_server.sql("select count(*) from pg_subscription") == [(1,)]
 
 
-def test_client_in_the_staging_database_is_not_called_a_restore(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
-) -> None:
+def test_client_in_the_staging_database_is_not_called_a_restore(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create()
     new_server.clear()
-    target = back_up(old_server.access(), tmp_path).target(new_server.access())
+    target = back_up(old_server.access()).target(new_server.access())
     load_and_verify.create_database(target)
     client = replace(new_server.postgres.dsn(staging_name(NAME)), application="pgAdmin")
     with client.connect(), pytest.raises(TargetNotEmpty, match="the staging database is in use") as refused:
@@ -257,21 +249,17 @@ def test_client_in_the_staging_database_is_not_called_a_restore(
 
 
 @both_routes
-def test_server_failure_is_not_a_refused_object(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str
-) -> None:
+def test_server_failure_is_not_a_refused_object(old_server: CaseServer, new_server: CaseServer, route: str) -> None:
     old_server.create(f"""create function crash() returns bool language sql
             as $$ select current_database() = '{NAME}' or pg_terminate_backend(pg_backend_pid()) $$;
         create materialized view crashing as select crash(), pg_sleep(0.01)::text""")
     new_server.clear()
     with pytest.raises(RestoreFailed, match="terminating connection"):
-        back_up(old_server.access(route), tmp_path).restore(new_server.access(route))
+        back_up(old_server.access(route)).restore(new_server.access(route))
     assert new_server.databases() == []
 
 
-def test_exhausted_resource_is_not_a_refused_object(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
-) -> None:
+def test_exhausted_resource_is_not_a_refused_object(old_server: CaseServer, new_server: CaseServer) -> None:
     """The target allows no temporary files, and only a superuser can lift that limit."""
     on_target = f"inet_server_port() = {new_server.postgres.port}"
     for query, reason in (
@@ -284,7 +272,7 @@ def test_exhausted_resource_is_not_a_refused_object(
         old_server.create(f"set role shop; create materialized view costly as {query}", "owner shop")
         new_server.create(options="owner shop")
         with pytest.raises(RestoreFailed, match=reason):
-            back_up(old_server.access(), tmp_path).restore(new_server.access(user="shop"))
+            back_up(old_server.access()).restore(new_server.access(user="shop"))
 
 
 @both_routes
@@ -310,24 +298,21 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
 def test_errors_and_toc_are_bounded(
     old_server: CaseServer,
     new_server: CaseServer,
-    tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     route: str,
     limit: str,
 ) -> None:
     old_server.create(f"create domain pg_catalog.odd as text; create view long as select '{'x' * 500_000}'::odd")
-    backup = back_up(old_server.access(), tmp_path)
+    backup = back_up(old_server.access())
     new_server.clear()
     monkeypatch.setattr(f"drkit.{limit}", 200_000)
     with pytest.raises(RestoreFailed, match="more than 200000 bytes"):
         backup.restore(new_server.access(route))
 
 
-def test_other_roles_cannot_use_the_staging_database(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
-) -> None:
+def test_other_roles_cannot_use_the_staging_database(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create(f"{INVOICES} create table job as select 'shop'::regrole")
-    backup = back_up(old_server.access(), tmp_path)
+    backup = back_up(old_server.access())
     staging = staging_name(NAME)
     assert "shop" in backup.entry.details["roles"]
     new_server.clear()
@@ -340,9 +325,9 @@ def test_other_roles_cannot_use_the_staging_database(
 
 
 @pytest.mark.parametrize("change", ["delete from paint where amount = 1", "update paint set amount = 0"])
-def test_changed_partitions_are_detected(old_server: CaseServer, tmp_path: Path, change: str) -> None:
+def test_changed_partitions_are_detected(old_server: CaseServer, change: str) -> None:
     old_server.create(CASES["unusual_storage"])
-    target = back_up(old_server.access(), tmp_path).target(old_server.access())
+    target = back_up(old_server.access()).target(old_server.access())
     old_server.sql(change)
     with pytest.raises(VerificationFailed, match=r"table public\.paint has"):
         load_and_verify.verify_database(target)
@@ -350,7 +335,7 @@ def test_changed_partitions_are_detected(old_server: CaseServer, tmp_path: Path,
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_dump_without_a_table_of_the_catalog_fails(
-    old_server: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+    old_server: CaseServer, monkeypatch: pytest.MonkeyPatch, route: str
 ) -> None:
     old_server.create(INVOICES)
     access = old_server.access(route)
@@ -359,18 +344,18 @@ def test_dump_without_a_table_of_the_catalog_fails(
         type(access), "dump", lambda _, major, words: dump(major, [*words, "--exclude-table-data=public.invoice"])
     )
     with pytest.raises(SourceFailed, match=r"tables are missing: public\.invoice"):
-        back_up(access, tmp_path)
+        back_up(access)
 
 
 @pytest.mark.parametrize("route", ROUTES)
-def test_single_table(old_server: CaseServer, tmp_path: Path, route: str) -> None:
+def test_single_table(old_server: CaseServer, route: str) -> None:
     old_server.create(f"""{CASES["inherited_column_order"]} {CASES["hash_partition_by_enum"]} select lo_create(0);
         create table "Odd, (one" ("A b" numeric(5, 2)[] not null default '{{1,2}}', n text collate "C" check (n <> ','),
             twice text generated always as (n || ')' || n) stored);
         insert into "Odd, (one" (n) values ('ß'); alter table login owner to shop;
         create type pair as (a int, b text); create table typed of pair (a not null); insert into typed values (1, 'x');
         alter default privileges grant select on tables to public""")
-    backup = back_up(old_server.access(route), tmp_path)
+    backup = back_up(old_server.access(route))
     target = backup.target(old_server.access(route))
 
     def restore(table: str, where: str = "", **changes: Any) -> int:
@@ -396,14 +381,12 @@ def test_single_table(old_server: CaseServer, tmp_path: Path, route: str) -> Non
         restore("login")
 
 
-def test_datastore_dump_belongs_to_the_restoring_role(
-    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
-) -> None:
+def test_datastore_dump_belongs_to_the_restoring_role(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create(
         "create table kine (id serial primary key); insert into kine default values; grant all on kine to public"
     )
     new_server.create(options="owner shop")
-    backup = back_up(old_server.access(), tmp_path)
+    backup = back_up(old_server.access())
     archive: Any = SimpleNamespace(vault=backup.origin.vault, source=backup.entry)
     access = new_server.access(user="shop")
     assert isinstance(access, NetworkDatabase)
@@ -412,9 +395,9 @@ def test_datastore_dump_belongs_to_the_restoring_role(
     assert new_server.sql("select tableowner, hasindexes from pg_tables where tablename = 'kine'") == [("shop", True)]
 
 
-def test_single_table_is_not_committed_before_the_checksum_matches(old_server: CaseServer, tmp_path: Path) -> None:
+def test_single_table_is_not_committed_before_the_checksum_matches(old_server: CaseServer) -> None:
     old_server.create(f"{INVOICES} create table later as select repeat('x', 100000) from generate_series(1, 50)")
-    backup = back_up(old_server.access(), tmp_path)
+    backup = back_up(old_server.access())
     damaged = replace(backup, entry=backup.entry.replace(sha256="00" * 32)).target(old_server.access())
     with pytest.raises(VerificationFailed, match="checksum"):
         restore_table(damaged, backup.origin, TableRequest(table="invoice", new_name="back"))
@@ -422,10 +405,10 @@ def test_single_table_is_not_committed_before_the_checksum_matches(old_server: C
 
 
 @both_routes
-def test_other_encoding(old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str) -> None:
+def test_other_encoding(old_server: CaseServer, new_server: CaseServer, route: str) -> None:
     old_server.create(
         """create table "Maße" as select 'größer' as "Höhe" """, "template template0 encoding LATIN1 locale 'C'"
     )
     new_server.create(options="template template0 locale 'C'")
-    assert back_up(old_server.access(route), tmp_path).restore(new_server.access(route)).refused == []
+    assert back_up(old_server.access(route)).restore(new_server.access(route)).refused == []
     assert new_server.sql('table "Maße"') == [("größer",)]

@@ -40,9 +40,9 @@ def create_tables(server: CaseServer, count: int, script: str) -> None:
 
 @pytest.mark.hours
 @pytest.mark.timeout(1800)
-def test_ten_thousand_tables_with_default_settings(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_ten_thousand_tables_with_default_settings(source: CaseServer, target: CaseServer) -> None:
     create_tables(source, 10_000, OWNER_CODE)
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     target.clear()
     result = backup.restore(target.access())
     assert (result.refused, result.warnings) == ([], [])
@@ -50,10 +50,10 @@ def test_ten_thousand_tables_with_default_settings(source: CaseServer, target: C
 
 
 @pytest.mark.hours
-def test_tables_that_fit_into_the_lock_table_only_once(lab_directory: Path, tmp_path: Path) -> None:
+def test_tables_that_fit_into_the_lock_table_only_once(lab_directory: Path) -> None:
     with start_server(lab_directory, max_locks_per_transaction="10", max_connections="60") as server:
         create_tables(server, 900, "")
-        backups = [back_up(server.access(route), tmp_path) for route in ROUTES]
+        backups = [back_up(server.access(route)) for route in ROUTES]
         server.create()  # an existing database is first tried in one transaction
         result = backups[0].restore(server.access())
         assert (result.refused, result.warnings) == ([], [])
@@ -62,7 +62,7 @@ def test_tables_that_fit_into_the_lock_table_only_once(lab_directory: Path, tmp_
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_table_that_is_emptied_before_pg_dump_locks_it(
-    source: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+    source: CaseServer, monkeypatch: pytest.MonkeyPatch, route: str
 ) -> None:
     """In the snapshot, such a table has neither its old rows nor its new ones."""
     source.create("create table item as select 1 as id")
@@ -75,10 +75,10 @@ def test_table_that_is_emptied_before_pg_dump_locks_it(
     monkeypatch.setattr(dump, "has_room_for_locks", lambda _: False)
     monkeypatch.setattr(system_catalog, "list_tables", interfere)
     with pytest.raises(dump.TablesBusy, match="truncated or rewritten"):
-        back_up(source.access(route), tmp_path)
+        back_up(source.access(route))
 
 
-def test_options_of_a_newer_release_cost_no_table(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_options_of_a_newer_release_cost_no_table(source: CaseServer, target: CaseServer) -> None:
     """The options are written into the catalog, where such a release has them."""
     source.create("""create table marked (a int, b text default ', pg_attver=1'); insert into marked values (1);
         create table tuned as select 1 as c;
@@ -87,7 +87,7 @@ def test_options_of_a_newer_release_cost_no_table(source: CaseServer, target: Ca
          where attnum > 0 and attrelid in ('marked'::regclass, 'tuned'::regclass);
         update pg_class set reloptions = '{future=on}' where relname = 'tuned'""")
     target.clear()
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
     assert_reported(result.refused, ["^options of public.tuned.c: ", "^storage parameters of public.tuned: "])
     assert target.sql("table tuned") == [(1,)]
     assert target.sql("insert into marked values (2) returning b") == [(", pg_attver=1",)]

@@ -51,16 +51,16 @@ def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, 
     access = source.access(route)
     dumped = access.globals() if isinstance(access, DatabaseInPod) else roles.dump_globals(access.dsn, ())
     restore_roles.create_roles(
-        NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None, fail_on_refusal
+        NetworkDatabase(target.postgres.dsn(NAME), ()), dumped.sql.decode(), None, fail_on_refusal
     )
     query = "select rolvaliduntil = '2027-11-01' from pg_roles where rolname = 'clerk'"
     assert target.sql(query, "postgres") == [(True,)]
 
 
-def test_existing_login_joins_its_group(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_existing_login_joins_its_group(source: CaseServer, target: CaseServer) -> None:
     source.create("""create role writers role shop; create table invoice (); grant all on invoice to writers;
         grant set on parameter session_replication_role to writers""")
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     assert_reported(create_roles(source, backup, target.access()), ["shop is now a member of the new role writers"])
     assert backup.restore(target.access()).refused == []
     with closing(target.access(user="shop").connect()) as session:
@@ -69,23 +69,19 @@ def test_existing_login_joins_its_group(source: CaseServer, target: CaseServer, 
 
 @pytest.mark.hours
 @pytest.mark.parametrize("grant", ["", "grant usage on schema public to shop"], ids=["as owner", "also by grant"])
-def test_owner_of_the_database_can_use_its_closed_schema(
-    source: CaseServer, target: CaseServer, tmp_path: Path, grant: str
-) -> None:
+def test_owner_of_the_database_can_use_its_closed_schema(source: CaseServer, target: CaseServer, grant: str) -> None:
     source.create(
         f"""revoke all on schema public from public; {grant}; set role shop; create table sale as select 5 as amount;
         create function total() returns bigint stable language sql as 'select sum(amount) from public.sale';
         create materialized view report as select total()""",
         "owner shop",
     )
-    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert back_up(source.access()).restore(target.access()).refused == []
     assert target.sql("table report") == [(5,)]
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
-def test_administrator_who_is_no_superuser_restores_the_owners(
-    source: CaseServer, target: CaseServer, tmp_path: Path
-) -> None:
+def test_administrator_who_is_no_superuser_restores_the_owners(source: CaseServer, target: CaseServer) -> None:
     for server in (source, target):
         server.sql("create role etl; create role admin login createdb in role shop, etl", "postgres")
         server.sql("alter role admin password 'admin-password'", "postgres")
@@ -96,7 +92,7 @@ def test_administrator_who_is_no_superuser_restores_the_owners(
         "owner shop",
     )
 
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     access = target.access(user="admin")
 
     assert backup.restore(access).refused == []
@@ -111,11 +107,11 @@ def test_administrator_who_is_no_superuser_restores_the_owners(
 @pytest.mark.parametrize("recreate", ["", "create schema public"], ids=["dropped", "recreated"])
 @pytest.mark.parametrize("change", ["", "revoke all on schema public from public"], ids=["default", "closed"])
 def test_target_was_emptied_by_dropping_public(
-    source: CaseServer, target: CaseServer, tmp_path: Path, recreate: str, change: str
+    source: CaseServer, target: CaseServer, recreate: str, change: str
 ) -> None:
     source.create(f"create table invoice (); {change}")
     target.create(f"drop schema public; {recreate}")
-    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert back_up(source.access()).restore(target.access()).refused == []
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
@@ -134,36 +130,36 @@ def test_target_was_emptied_by_dropping_public(
     ids=["absent", "renamed", "recreated with a grant", "prepared for an extension with a composite type"],
 )
 def test_schemas_that_the_dump_does_not_create(
-    source: CaseServer, target: CaseServer, tmp_path: Path, script: str, prepared: str
+    source: CaseServer, target: CaseServer, script: str, prepared: str
 ) -> None:
     source.create(script)
     target.create(prepared)
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
     assert (result.refused, result.warnings) == ([], [])
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
-def test_schema_that_the_user_cannot_change_is_reported(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_schema_that_the_user_cannot_change_is_reported(source: CaseServer, target: CaseServer) -> None:
     """PostgreSQL ignores the REVOKE of a user who is not the owner, without an error."""
     source.create("revoke all on schema public from public; grant all on schema public to shop")
     target.create("grant all on schema public to shop")
-    result = back_up(source.access(), tmp_path).restore(target.access(user="shop"))
+    result = back_up(source.access()).restore(target.access(user="shop"))
     assert_reported(result.warnings, ["existing schema public has .*USAGE to PUBLIC.*; it had"])
 
 
-def test_failed_load_revokes_what_it_has_lent(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_failed_load_revokes_what_it_has_lent(source: CaseServer, target: CaseServer) -> None:
     source.create("create table part as select 0 as size", "owner shop")
     source.sql("create materialized view ratio as select 1 / (size + 1) from part; update part set size = -1")
     target.create()
     before = target.sql(SCHEMAS)
     with pytest.raises(RestoreFailed, match="division by zero"):
-        back_up(source.access(), tmp_path).load(target.access(), strict=True)
+        back_up(source.access()).load(target.access(), strict=True)
     assert target.sql(SCHEMAS) == before
 
 
 @pytest.mark.parametrize("exists", [False, True], ids=["closed staging database", "existing database"])
 def test_schema_is_usable_during_the_load_only_if_users_cannot_connect(
-    source: CaseServer, target: CaseServer, tmp_path: Path, *, exists: bool
+    source: CaseServer, target: CaseServer, *, exists: bool
 ) -> None:
     """A generated column records the privilege while the rows are loaded. Its query forces a load in steps."""
     source.create("""create schema api; grant usage on schema api to shop;
@@ -172,26 +168,24 @@ def test_schema_is_usable_during_the_load_only_if_users_cannot_connect(
         create table probe (usable bool generated always as (is_usable()) stored); insert into probe default values""")
     if exists:
         target.create()
-    back_up(source.access(), tmp_path).restore(target.access())
+    back_up(source.access()).restore(target.access())
     assert target.sql("table probe") == [(not exists,)]
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
-def test_owner_does_not_get_the_extensions_of_the_administrator(
-    source: CaseServer, target: CaseServer, tmp_path: Path
-) -> None:
+def test_owner_does_not_get_the_extensions_of_the_administrator(source: CaseServer, target: CaseServer) -> None:
     source.create("create schema tools authorization shop")
     target.create("create schema tools; create extension dblink schema tools")
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
     assert_reported(result.warnings, ["existing schema tools has owner postgres .*; it had owner shop"])
 
 
-def test_invalid_name_of_a_schema_does_not_fail_the_backup(source: CaseServer, tmp_path: Path) -> None:
+def test_invalid_name_of_a_schema_does_not_fail_the_backup(source: CaseServer) -> None:
     script = r"do $$ begin execute format('create schema %I', E'caf\xe9'); end $$"
     source.create(options="template template0 encoding 'SQL_ASCII' locale 'C'")
     with psycopg.connect(source.postgres.address(NAME), client_encoding="UTF8") as connection:
         connection.execute(script)
-    assert list(back_up(source.access(), tmp_path).entry.details["schemas"]) == ["public"]
+    assert list(back_up(source.access()).entry.details["schemas"]) == ["public"]
 
 
 def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
@@ -199,7 +193,7 @@ def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
         ALTER ROLE api SET "plpgsql.variable_conflict" TO 'very-secret';
         CREATE ROLE traced; ALTER ROLE traced SET session_preload_libraries TO 'auto_explain';"""
     refused: list[RefusedObject] = []
-    restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), script, None, refused.append)
+    restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), ()), script, None, refused.append)
     assert [item.retry.partition(" --")[0] for item in refused] == [
         "ALTER ROLE api SET session_preload_libraries TO <hidden>, <hidden>;",
         """ALTER ROLE api SET "plpgsql.variable_conflict" TO <hidden>;""",
@@ -216,10 +210,10 @@ def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
     ],
 )
 def test_missing_library_does_not_lock_users_out(
-    source: CaseServer, target: CaseServer, tmp_path: Path, setting: str, reason: str
+    source: CaseServer, target: CaseServer, setting: str, reason: str
 ) -> None:
     source.create()
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     settings = [[None, ["app.token=very-secret", setting]], ["shop", ["session_preload_libraries=auto_explain"]]]
     backup.entry.details["properties"]["settings"] = settings
     backup.restore(target.access())

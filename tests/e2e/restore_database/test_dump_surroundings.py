@@ -84,13 +84,13 @@ def install_extension(source: CaseServer) -> Iterator[Callable[[str], Path]]:
 @pytest.mark.hours
 @pytest.mark.parametrize("route", ROUTES)
 def test_invalid_rows_do_not_cost_the_others(
-    source: CaseServer, target: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+    source: CaseServer, target: CaseServer, monkeypatch: pytest.MonkeyPatch, route: str
 ) -> None:
     monkeypatch.setattr(refused_rows, "_BATCH_BYTES", 30_000)
     source.create(
         f"{NOTES} create table reply as select 500 as note; alter table reply add foreign key (note) references note"
     )
-    backup = back_up(source.access(route), tmp_path)
+    backup = back_up(source.access(route))
     result = backup.restore(target.access(route))
     assert_reported(result.refused, ["2 of the rows of public.note: invalid byte sequence", "foreign key .*NOT VALID"])
     assert result.refused[0].retry.endswith("500, 700)")
@@ -102,13 +102,13 @@ def test_invalid_rows_do_not_cost_the_others(
         verify_deep(backup)
 
 
-def test_unchecked_text_does_not_enter_a_utf8_database(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_unchecked_text_does_not_enter_a_utf8_database(source: CaseServer, target: CaseServer) -> None:
     source.create(
         r"create table word as values (E'gr\xf6\xdfe'), (E'gr\xc3\xbcn')",
         "template template0 encoding SQL_ASCII locale 'C'",
     )
     target.create(options="template template0 locale 'C'")
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
     assert_reported(result.refused, ["1 of the rows of public.word: invalid byte sequence"])
     assert target.sql("table word") == [("grün",)]
 
@@ -116,7 +116,7 @@ def test_unchecked_text_does_not_enter_a_utf8_database(source: CaseServer, targe
 @pytest.mark.alone
 @pytest.mark.parametrize("exists", [False, True])
 def test_tables_of_extensions(
-    source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path], exists: bool
+    source: CaseServer, target: CaseServer, install_extension: Callable[[str], Path], exists: bool
 ) -> None:
     """The rows that an extension inserts are in the dump too. A table that was added to it is not."""
     control = install_extension("""create table option (name text); insert into option values ('initial');
@@ -125,7 +125,7 @@ def test_tables_of_extensions(
         create table added as select 1; alter extension {control.stem} add table added""")
     if exists:
         target.create()
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     for refused in (backup.restore(target.access()).refused, list(verify_deep(backup).refused)):
         assert_reported(refused, ["table public.added: it was added to the extension"])
     assert target.sql("table option order by 1") == [("initial",), ("own",)]
@@ -133,28 +133,28 @@ def test_tables_of_extensions(
 
 @pytest.mark.alone
 def test_child_of_an_extension_table(
-    source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path]
+    source: CaseServer, target: CaseServer, install_extension: Callable[[str], Path]
 ) -> None:
     """The geocoder of PostGIS stores its data in such tables."""
     control = install_extension("create table state (id serial, name text)")
     source.create(f"""create extension {control.stem};
         create table ohio (primary key (id), check (name = 'OH')) inherits (state);
         insert into ohio values (1, 'OH'); alter table ohio owner to shop""")
-    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert back_up(source.access()).restore(target.access()).refused == []
     assert target.sql("table state") == [(1, "OH")]
 
 
 @pytest.mark.alone
 def test_missing_extension_stops_the_restore_unless_the_loss_is_accepted(
-    source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path]
+    source: CaseServer, target: CaseServer, install_extension: Callable[[str], Path]
 ) -> None:
     control = install_extension("create domain code as text; create function one() returns int return 1")
     source.create(
         f"create extension {control.stem}; create table item (id int default one()); insert into item values (2)"
     )
-    harmless = back_up(source.access(), tmp_path)
+    harmless = back_up(source.access())
     source.sql("create table coded (code code)")
-    needed = back_up(source.access(), tmp_path)
+    needed = back_up(source.access())
     control.unlink()
 
     with pytest.raises(PreflightFailed, match="missing the extensions drkit_test") as stopped:
@@ -170,29 +170,27 @@ def test_missing_extension_stops_the_restore_unless_the_loss_is_accepted(
     assert target.sql("table item") == [(2,)]
 
 
-def test_prepared_extension_is_moved_to_its_schema(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_prepared_extension_is_moved_to_its_schema(source: CaseServer, target: CaseServer) -> None:
     source.create("create extension citext; create table word as select 'A'::citext")
     target.create("create schema extensions; create extension citext schema extensions")
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
     assert [*result.refused, *result.warnings] == []
     assert target.sql("select citext = 'a' from word") == [(True,)]
 
 
-def test_omissions_of_pg_dump_are_named(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_omissions_of_pg_dump_are_named(source: CaseServer, target: CaseServer) -> None:
     source.create("""create function pg_catalog.own() returns int return 1; create extension postgres_fdw;
         create server remote foreign data wrapper postgres_fdw;
         create user mapping for public server remote options (user 'reader');
         create subscription feed connection 'host=/none' publication stock with (connect = false)""")
-    warnings = back_up(source.access(user="shop"), tmp_path).entry.details["warnings"]
+    warnings = back_up(source.access(user="shop")).entry.details["warnings"]
     assert_reported(warnings, [r"function own\(\) .*subscription feed .*user mapping public on server remote"])
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     assert_reported(backup.entry.details["warnings"], [r"leaves out function own\(\) \(in a system schema\);"])
     assert_reported(backup.restore(target.access()).warnings, ['subscription "feed" is disabled'])
 
 
-def test_role_that_may_only_create_roles_restores_logins_and_privileges(
-    source: CaseServer, target: CaseServer, tmp_path: Path
-) -> None:
+def test_role_that_may_only_create_roles_restores_logins_and_privileges(source: CaseServer, target: CaseServer) -> None:
     """The role also has no connections to spare for parallel jobs, and one grantee is never created."""
     source.create(
         """create role readers in role pg_read_all_settings;
@@ -201,7 +199,7 @@ def test_role_that_may_only_create_roles_restores_logins_and_privileges(
         create table c (id int primary key); grant select on a to absent, clerk""",
         "owner shop",
     )
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     access = target.access(user="shop")
 
     backup.entry.details["roles"].remove("absent")
@@ -225,14 +223,14 @@ def test_role_that_may_only_create_roles_restores_logins_and_privileges(
         ("create table a (); alter table a enable row level security; grant select on a to shop", "BYPASSRLS"),
     ],
 )
-def test_failed_backup_names_the_next_step(source: CaseServer, tmp_path: Path, script: str, hint: str) -> None:
+def test_failed_backup_names_the_next_step(source: CaseServer, script: str, hint: str) -> None:
     source.create(script)
     with pytest.raises(SourceFailed) as failed:
-        back_up(source.access(user="shop"), tmp_path)
+        back_up(source.access(user="shop"))
     assert hint in failed.value.hint
 
 
-def test_long_query_does_not_displace_the_reason(source: CaseServer, tmp_path: Path) -> None:
+def test_long_query_does_not_displace_the_reason(source: CaseServer) -> None:
     """Without the library of a column's type, such as PostGIS, one of pg_dump's longest queries fails."""
     source.create("""create table word (spelling varchar(9));
         create function broken(int) returns cstring language internal as 'varchartypmodout';
@@ -240,18 +238,18 @@ def test_long_query_does_not_displace_the_reason(source: CaseServer, tmp_path: P
         update pg_type set typmodout = 'broken' where typname = 'varchar'""")
 
     with pytest.raises(SourceFailed, match="ERROR:  internal function"):
-        back_up(source.access(), tmp_path)
+        back_up(source.access())
 
 
-def test_unusable_target_is_explained(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_unusable_target_is_explained(source: CaseServer, target: CaseServer) -> None:
     source.create("create table a ()")
     target.create("revoke all on schema public from public")
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     with pytest.raises(PreflightFailed, match="shop may not create objects"):
         backup.restore(target.access(user="shop"))
     target.sql("create database drkit_drill", "postgres")
     with standby(target.postgres, target.directory / "standby") as dsn:
-        database = backup.target(NetworkDatabase(dsn.with_database(NAME), None, ()))
+        database = backup.target(NetworkDatabase(dsn.with_database(NAME), ()))
         with pytest.raises(PreflightFailed, match="is a standby"):
             target_database.check_database(database, must_be_empty=True)
 
@@ -288,7 +286,7 @@ def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
 
 @pytest.mark.hours
 @pytest.mark.parametrize("route", ["dsn", "pod"])
-def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, route: str) -> None:
+def test_login_trigger_and_sorting_rules(lab_directory: Path, route: str) -> None:
     with start_server(lab_directory) as server:
         server.create(
             """create table login (role text); create function record() returns event_trigger language plpgsql
@@ -296,7 +294,7 @@ def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, ro
             create event trigger record on login execute function record()""",
             "template template0 locale_provider icu icu_locale 'en' icu_rules '&z < a'",
         )
-        backup = back_up(server.access(route), tmp_path)
+        backup = back_up(server.access(route))
         server.clear()
         assert backup.restore(server.access(route)).refused == []
         assert server.sql("select 'b' < 'a'") == [(True,)]
@@ -304,25 +302,25 @@ def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, ro
     assert verify_deep(backup).problems == ()
 
 
-def test_newer_target(lab_directory: Path, tmp_path: Path) -> None:
+def test_newer_target(lab_directory: Path) -> None:
     with start_server(lab_directory, versions.OLDEST) as older:
         older.create("""create table job ("system_user" text default 'system_user'); insert into job default values;
             create index on job ("system_user"); create view users as table job;
             create unlogged table cache (id int) partition by list (id);
             create table rest partition of cache default""")
-        backup = back_up(older.access(), tmp_path)
+        backup = back_up(older.access())
 
     with start_server(lab_directory, versions.NEWEST) as newer:
         assert backup.restore(newer.access()).refused == []
         assert newer.sql("table users") == [("system_user",)]
 
 
-def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path, tmp_path: Path) -> None:
+def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path) -> None:
     settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": NAME, "cron.use_background_workers": "on"}
     with start_server(lab_directory, versions.DEFAULT, **settings) as server:
         server.create("""create extension pg_cron; create table tick ();
             select cron.schedule('* * * * *', 'insert into public.tick default values')""")
-        backup = back_up(server.access(), tmp_path)
+        backup = back_up(server.access())
 
     # Dropping the database would end the scheduler, which pg_cron 1.4 does not start again.
     with start_server(lab_directory, versions.DEFAULT, **settings) as server:
@@ -335,16 +333,16 @@ def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path, tmp_pa
         assert server.sql("select to_regclass('cron.drkit_jobs')") == [(None,)]
 
 
-def test_verification_names_a_missing_timescaledb(source: CaseServer, tmp_path: Path) -> None:
+def test_verification_names_a_missing_timescaledb(source: CaseServer) -> None:
     source.create()
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     backup.entry.details["versions"]["extensions"]["timescaledb"] = "0.1"
     backup.entry.details["extensions"]["needed_for_rows"].append("timescaledb")
     with pytest.raises(PreflightFailed, match="missing the extensions timescaledb"):
         verify_deep(backup)
 
 
-def test_computed_text_is_compared_across_encodings(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_computed_text_is_compared_across_encodings(source: CaseServer, target: CaseServer) -> None:
     source.create(
         """create function twice(word text) returns text immutable return word || word;
         create table word (spelling text, doubled text generated always as (twice(spelling)) stored);
@@ -353,13 +351,13 @@ def test_computed_text_is_compared_across_encodings(source: CaseServer, target: 
         "template template0 encoding LATIN1 locale 'C'",
     )
     target.create(options="template template0 locale 'C'")
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
     assert_reported([*result.refused, *result.warnings], ["view public.stale: computed again, with other contents"])
 
 
-def test_a_template_stays_a_template(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_a_template_stays_a_template(source: CaseServer, target: CaseServer) -> None:
     source.create("create table item ()", "is_template true connection limit 7")
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     backup.restore(target.access())
     assert load_and_verify.restore_properties(backup.target(target.access())) == []
     assert target.sql(f"select datistemplate, datconnlimit from pg_database where datname = '{NAME}'") == [(True, 7)]
@@ -367,11 +365,11 @@ def test_a_template_stays_a_template(source: CaseServer, target: CaseServer, tmp
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_settings_of_a_prepared_database_do_not_stop_the_load(
-    source: CaseServer, target: CaseServer, tmp_path: Path, route: str
+    source: CaseServer, target: CaseServer, route: str
 ) -> None:
     source.create("create table word as select 'größe €' as spelling; create index on word (spelling)")
     settings = ("role = shop", "client_encoding = latin1", "exit_on_error = on", "default_tablespace = nowhere")
     target.create(";".join(f"alter database {NAME} set {setting}" for setting in settings))
-    assert back_up(source.access(route), tmp_path).restore(target.access(route)).refused == []
+    assert back_up(source.access(route)).restore(target.access(route)).refused == []
     target.sql(f"alter database {NAME} reset all", "postgres")
     assert target.sql("table word") == [("größe €",)]

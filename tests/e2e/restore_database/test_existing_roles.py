@@ -74,9 +74,9 @@ def test_roles_of_a_server_in_use_are_compared_but_not_redefined(source: CaseSer
     assert ("shop", False, -1, None, ["staff"]) in target.sql(DEFINITIONS)
 
 
-def test_database_needs_the_roles_that_read_all_data(source: CaseServer, tmp_path: Path) -> None:
+def test_database_needs_the_roles_that_read_all_data(source: CaseServer) -> None:
     source.sql("create role auditor login in role pg_read_all_data; create role stranger login")
-    assert {"auditor", "stranger"} & set(back_up(source.access(), tmp_path).entry.details["roles"]) == {"auditor"}
+    assert {"auditor", "stranger"} & set(back_up(source.access()).entry.details["roles"]) == {"auditor"}
 
 
 def test_timeout_of_one_database_does_not_cost_the_roles(target: CaseServer) -> None:

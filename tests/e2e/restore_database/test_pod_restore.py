@@ -55,7 +55,7 @@ class PodRestore:
 
     @property
     def origin(self) -> DumpOrigin:
-        return DumpOrigin(self.vault, Path("/nonexistent"), SilentTask())
+        return DumpOrigin(self.vault, SilentTask())
 
     def sql(self, database: str, statement: str) -> Any:
         """Return the first column of the first row."""
@@ -119,10 +119,9 @@ def test_non_empty_database_is_refused(local_pod: LocalPod, database: Callable[.
         ({"versions": {"postgresql": "99.1", "extensions": {}}}, "the dump is from 99"),
         ({"versions": {"postgresql": "17.0", "extensions": {"nowhere": "1"}}}, "extensions nowhere"),
         ({"disk_bytes": 10**18}, "bytes are free"),
-        ({"dump_format": "pg_dump-directory-tar"}, "staging directory"),
     ],
 )
-def test_preflight_refuses_an_unsuitable_server_or_dump_format(
+def test_preflight_refuses_an_unsuitable_server(
     local_pod: LocalPod, small_database: str, absent_database: Callable[..., str], changed: dict[str, Any], message: str
 ) -> None:
     restore = prepare_restore(local_pod, small_database, absent_database())

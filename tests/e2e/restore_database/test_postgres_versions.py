@@ -53,26 +53,26 @@ def servers(lab_directory: Path) -> Iterator[Servers]:
 
 
 @pytest.mark.parametrize(("major", "case"), _MATRIX)
-def test_hard_dump_is_restored(servers: Servers, tmp_path: Path, major: int, case: str) -> None:
+def test_hard_dump_is_restored(servers: Servers, major: int, case: str) -> None:
     source, target = servers[major]
-    assert_restored(case, source, target, tmp_path, route="dsn", exists=False)
+    assert_restored(case, source, target, route="dsn", exists=False)
 
 
 @pytest.mark.hours
 @pytest.mark.parametrize(("major", "case"), [(OLDEST, "unqualified_function_call"), (NEWEST, "new_in_18")])
-def test_case_is_verified_and_restored_in_a_pod(servers: Servers, tmp_path: Path, major: int, case: str) -> None:
+def test_case_is_verified_and_restored_in_a_pod(servers: Servers, major: int, case: str) -> None:
     source, target = servers[major]
-    assert_verified(case, source, tmp_path)
-    assert_restored(case, source, target, tmp_path, route="pod", exists=True)
+    assert_verified(case, source)
+    assert_restored(case, source, target, route="pod", exists=True)
 
 
-def test_functions_that_need_a_search_path_load_into_a_newer_version(servers: Servers, tmp_path: Path) -> None:
+def test_functions_that_need_a_search_path_load_into_a_newer_version(servers: Servers) -> None:
     source, _ = servers[OLDEST]
     _, target = servers[NEWEST]
     source.create(f"{CASES['unqualified_function_call']} create materialized view slugs as select slug('A B')")
     target.clear()
 
-    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert back_up(source.access()).restore(target.access()).refused == []
     assert target.sql("table slugs") == [("a-b",)]
 
 

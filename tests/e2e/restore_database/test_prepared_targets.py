@@ -78,12 +78,12 @@ def follow_hint(server: CaseServer, hint: str, database: str = NAME) -> None:
     ],
 )
 def test_database_with_another_locale_is_recreated(
-    source: CaseServer, target: CaseServer, tmp_path: Path, original: str, prepared: str, route: str
+    source: CaseServer, target: CaseServer, original: str, prepared: str, route: str
 ) -> None:
     source.create(_WORDS, f"template template0 {original}")
     target.create(f"alter database {NAME} set work_mem = '9MB'", f"template template0 owner shop {prepared}")
 
-    assert back_up(source.access(), tmp_path).restore(target.access(route)).refused == []
+    assert back_up(source.access()).restore(target.access(route)).refused == []
 
     assert target.sql(_LOCALE) == source.sql(_LOCALE)
     assert target.sql("table word order by 1") == source.sql("table word order by 1")
@@ -91,29 +91,29 @@ def test_database_with_another_locale_is_recreated(
     assert target.sql(f"select datdba::regrole::text from pg_database where datname = '{NAME}'") == [("shop",)]
 
 
-def test_other_spelling_of_a_locale_is_no_difference(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_other_spelling_of_a_locale_is_no_difference(source: CaseServer, target: CaseServer) -> None:
     source.create(_WORDS)
     target.create(options="template template0 locale 'C.utf8'")
 
-    back_up(source.access(), tmp_path).restore(target.access())
+    back_up(source.access()).restore(target.access())
 
     assert target.databases() == [NAME]
 
 
-def test_provider_of_the_template_is_not_inherited(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
+def test_provider_of_the_template_is_not_inherited(source: CaseServer, lab_directory: Path) -> None:
     source.create(_WORDS)
 
     with start_server(lab_directory) as target:
         # The result of initdb --locale-provider=icu.
         target.sql("update pg_database set datlocprovider = 'i', datlocale = 'en-US' where datistemplate", "postgres")
-        back_up(source.access(), tmp_path).restore(target.access())
+        back_up(source.access()).restore(target.access())
 
         assert target.sql(_LOCALE) == source.sql(_LOCALE)
 
 
-def test_missing_locale_stops_the_restore(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_missing_locale_stops_the_restore(source: CaseServer, target: CaseServer) -> None:
     source.create(_WORDS)
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     backup.entry.details["properties"]["collate"] = "xx_XX.UTF-8"
 
     with pytest.raises(PreflightFailed, match="missing the locale xx_XX"):
@@ -133,10 +133,10 @@ def test_missing_locale_stops_the_restore(source: CaseServer, target: CaseServer
     ],
 )
 def test_owner_is_stopped_before_the_load_and_the_hint_works(
-    source: CaseServer, target: CaseServer, tmp_path: Path, prepared: str | None, attribute: str, message: str
+    source: CaseServer, target: CaseServer, prepared: str | None, attribute: str, message: str
 ) -> None:
     source.create(_VECTORS, "owner shop")
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
     target.sql(f"alter role shop {attribute}", "postgres")
     if prepared is not None:
         target.create(options=f"template template0 owner shop {prepared}")
@@ -149,32 +149,32 @@ def test_owner_is_stopped_before_the_load_and_the_hint_works(
     assert target.sql("select embedding::text from item") == [("[1,2]",)]
 
 
-def test_owner_gets_an_extension_from_the_template(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_owner_gets_an_extension_from_the_template(source: CaseServer, target: CaseServer) -> None:
     source.create(_VECTORS, "owner shop")
     target.sql("alter role shop createdb; create extension vector", "template1")
 
-    assert back_up(source.access(), tmp_path).restore(target.access(user="shop")).refused == []
+    assert back_up(source.access()).restore(target.access(user="shop")).refused == []
 
 
 def test_owner_needs_no_right_to_a_table_of_an_extension_unless_it_has_rows(
-    source: CaseServer, target: CaseServer, tmp_path: Path
+    source: CaseServer, target: CaseServer
 ) -> None:
     source.create("create extension postgis", "owner shop")
     target.create("create extension postgis", "owner shop")
     owner = target.access(user="shop")
 
-    assert back_up(source.access(), tmp_path).restore(owner).refused == []
+    assert back_up(source.access()).restore(owner).refused == []
 
     source.sql("insert into spatial_ref_sys (srid) values (990000)")
     with pytest.raises(RestoreFailed, match=r"rows of public\.spatial_ref_sys") as failure:
-        back_up(source.access(), tmp_path).load(owner, strict=True)
+        back_up(source.access()).load(owner, strict=True)
     assert "superuser" in failure.value.hint
 
 
 @pytest.mark.parametrize("route", ["dsn", "pod"])
 @pytest.mark.parametrize("has_refusal", [False, True], ids=["in a transaction", "in sections"])
 def test_default_privileges_of_the_target_do_not_change_restored_objects(
-    source: CaseServer, target: CaseServer, tmp_path: Path, route: str, has_refusal: bool
+    source: CaseServer, target: CaseServer, route: str, has_refusal: bool
 ) -> None:
     source.create("create table secret (id serial); create function one() returns int return 1; create schema private")
     if has_refusal:
@@ -188,7 +188,7 @@ def test_default_privileges_of_the_target_do_not_change_restored_objects(
     defaults = "select defaclobjtype, defaclnamespace, unnest(defaclacl)::text from pg_default_acl order by 1, 2, 3"
     prepared_defaults = target.sql(defaults)
 
-    result = back_up(source.access(), tmp_path).restore(target.access(route))
+    result = back_up(source.access()).restore(target.access(route))
 
     privileges = """select has_table_privilege('shop', 'secret', 'select'),
         has_sequence_privilege('shop', 'secret_id_seq', 'usage'),
@@ -231,10 +231,10 @@ def test_default_privileges_of_the_target_survive_a_kill(
     assert target.sql(defaults) == prepared_defaults
 
 
-def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseServer, tmp_path: Path) -> None:
+def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseServer) -> None:
     settings = f"alter database {NAME} set app.key = 'secret'; alter database {NAME} set work_mem = '9MB'"
     target.create(f"alter role shop createdb; {settings}", "owner shop")
-    undo = replace(back_up(target.access(), tmp_path).target(target.access(user="shop")), swaps=True)
+    undo = replace(back_up(target.access()).target(target.access(user="shop")), swaps=True)
 
     with pytest.raises(PreflightFailed, match=r"may not restore the settings app\.key$"):
         check_database(undo, must_be_empty=False)
@@ -242,11 +242,9 @@ def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseS
     check_database(undo, must_be_empty=False, allow_data_loss=True)
 
 
-def test_copy_is_checked_against_the_settings_that_it_keeps(target: CaseServer, tmp_path: Path) -> None:
+def test_copy_is_checked_against_the_settings_that_it_keeps(target: CaseServer) -> None:
     target.create(f"alter role shop createdb; alter database {NAME} set app.original = 1", "owner shop")
-    undo = replace(
-        back_up(target.access(), tmp_path).target(target.access(user="shop")), swaps=True, keeps_properties=True
-    )
+    undo = replace(back_up(target.access()).target(target.access(user="shop")), swaps=True, keeps_properties=True)
     target.sql(f"alter database {NAME} reset all; alter database {NAME} set app.live = 1")
 
     with pytest.raises(PreflightFailed, match=r"may not restore the settings app\.live$"):
@@ -274,28 +272,26 @@ def test_undo_names_the_replication_that_follows_the_previous_database(lab_direc
         assert server.sql("select slot_name from pg_replication_slots") == []
 
 
-def test_slot_of_a_recreated_database_is_named(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
+def test_slot_of_a_recreated_database_is_named(source: CaseServer, lab_directory: Path) -> None:
     source.create(_WORDS)
 
     with start_server(lab_directory, wal_level="logical") as target:
         target.create(options="template template0 locale 'C'")
         target.sql("select pg_create_logical_replication_slot('search', 'pgoutput')")
 
-        created = load_and_verify.create_database(back_up(source.access(), tmp_path).target(target.access()))
+        created = load_and_verify.create_database(back_up(source.access()).target(target.access()))
 
     assert "replication slot search belongs to drkit_before_" in str(created.warnings)
 
 
-def test_foreign_server_that_is_down_costs_only_statistics(
-    source: CaseServer, target: CaseServer, tmp_path: Path
-) -> None:
+def test_foreign_server_that_is_down_costs_only_statistics(source: CaseServer, target: CaseServer) -> None:
     source.create("""create extension postgres_fdw;
         create server archive foreign data wrapper postgres_fdw options (host '/nowhere');
         create user mapping for public server archive;
         create table event (id int) partition by list (id);
         create foreign table old_event partition of event default server archive""")
 
-    result = back_up(source.access(), tmp_path).restore(target.access())
+    result = back_up(source.access()).restore(target.access())
 
     assert result.refused == []
     assert "public.event has no statistics" in str(result.warnings)
@@ -365,19 +361,19 @@ def test_undo_by_an_owner_works_after_its_hint(target: CaseServer, tmp_path: Pat
         pytest.param("create extension postgis schema app;", id="other schema", marks=pytest.mark.hours),
     ],
 )
-def test_database_of_the_postgis_image(source: CaseServer, target: CaseServer, tmp_path: Path, extensions: str) -> None:
+def test_database_of_the_postgis_image(source: CaseServer, target: CaseServer, extensions: str) -> None:
     source.create(f"create schema app; {extensions}")
     source.sql(f"alter database {NAME} set search_path = app, public; alter database {NAME} set timezone = 'CET'")
     source.sql("create table place as select st_point(1, 2, 4326) as spot")
     target.create(_POSTGIS_IMAGE)
-    backup = back_up(source.access(), tmp_path)
+    backup = back_up(source.access())
 
     assert backup.restore(target.access()).refused == []
     assert load_and_verify.restore_properties(backup.target(target.access())) == []
     assert target.sql("select st_astext(spot), current_setting('timezone') from place") == [("POINT(1 2)", "CET")]
 
 
-def test_index_is_built_without_enough_shared_memory(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_index_is_built_without_enough_shared_memory(source: CaseServer, target: CaseServer) -> None:
     """A parallel build puts all of ``maintenance_work_mem`` into /dev/shm, which is small in a container."""
     source.create("""create extension vector;
         create table item with (parallel_workers = 2) as select '[1,2]'::vector(2) as embedding;
@@ -385,4 +381,4 @@ def test_index_is_built_without_enough_shared_memory(source: CaseServer, target:
         create index on item using hnsw (embedding vector_l2_ops)""")
     target.create(f"alter database {NAME} set maintenance_work_mem = '2000GB'")
 
-    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert back_up(source.access()).restore(target.access()).refused == []

@@ -51,7 +51,7 @@ class ResumedRestore:
 
     def load(self, database: str) -> None:
         """Run the load step as if an earlier attempt had been interrupted."""
-        origin = DumpOrigin(self.vault, Path("/nonexistent"), SilentTask())
+        origin = DumpOrigin(self.vault, SilentTask())
         load_and_verify.load_dump(self.target_database(database), origin, sessions=1, resumed=True)
 
     def open_stale_session(self, database: str, application: str, *statements: str) -> ManagedSession:
@@ -72,9 +72,7 @@ def resumed_restore(
     def server(database: str, application: str) -> DatabaseInPod | NetworkDatabase:
         if request.param == "pod":
             return DatabaseInPod(pod, "space", "pod", database, application=application)
-        return NetworkDatabase(
-            replace(postgres.dsn(database), application=application), None, (Path(postgres.bin_dir),)
-        )
+        return NetworkDatabase(replace(postgres.dsn(database), application=application), (Path(postgres.bin_dir),))
 
     with ExitStack() as stack:
         yield ResumedRestore(server, *dump_to_vault(pod, small_database), stack)

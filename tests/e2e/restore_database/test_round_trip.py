@@ -87,18 +87,6 @@ def test_content_fingerprints_match_after_a_restore(
     site.run("verify", "--deep")
 
 
-@pytest.mark.hours
-def test_staged_dump_restores_and_leaves_the_staging_directory_empty(
-    site: Site, small_database: str, absent_database: Callable[..., str]
-) -> None:
-    target = absent_database()
-    site.write({"shop": small_database}, targets={"shop": target}, extra_yaml="staging: staged")
-    site.run("backup")
-    site.run("verify", "--deep")
-    assert site.run("restore", "--to", "spare", "--only", "databases", "--json").json()["verified"] is True
-    assert list((site.path / "staged").iterdir()) == []
-
-
 def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")

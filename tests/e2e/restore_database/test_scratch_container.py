@@ -58,13 +58,11 @@ def _leftover_files(site: Site) -> list[str]:
     return [path.name for path in Path(site.environment["TMPDIR"]).glob("drkit-*")]
 
 
-@pytest.mark.parametrize("staged", [False, True], ids=["custom format", "directory format"])
 @pytest.mark.parametrize("hidden", _HIDE_SCRIPTS)
 def test_deep_verification_falls_back_to_a_container(
-    private_site: Site, small_database: str, scratch_image: str, hidden: str, staged: bool
+    private_site: Site, small_database: str, scratch_image: str, hidden: str
 ) -> None:
-    staging = f"staging: {private_site.environment['TMPDIR']}\n" if staged else ""
-    private_site.write({"shop": small_database}, extra_yaml=f"{staging}postgresql:\n  scratch_image: {scratch_image}")
+    private_site.write({"shop": small_database}, extra_yaml=f"postgresql:\n  scratch_image: {scratch_image}")
     private_site.run("backup")
     _hide(private_site, hidden)
     child = private_site.start("verify", "--deep", "--json", "--verbose")

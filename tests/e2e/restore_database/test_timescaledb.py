@@ -74,14 +74,14 @@ def server(image: str, clients: Path, lab_user: LabUser, tmp_path: Path) -> Iter
 
 
 @pytest.mark.parametrize("target", ["absent", "empty", "as in the image"])
-def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp_path: Path, target: str) -> None:
+def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, target: str) -> None:
     server.create("create extension timescaledb")
     server.sql("""create table device (id int primary key); insert into device values (1);
         create table reading (at timestamptz not null, device int references device, unique (at, device));
         select create_hypertable('reading', 'at');
         insert into reading select now() - g * interval '1 day', 1 from generate_series(1, 30) g;
         create role meter; alter table reading owner to meter""")
-    backup = back_up(server.access(), tmp_path)
+    backup = back_up(server.access())
 
     server.clear()
     if target != "absent":
@@ -98,11 +98,11 @@ def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp
     assert verify_deep(backup, scratch_image=image) == ContentReport()
 
 
-def test_server_in_a_pod_is_verified_in_its_own_image(server: CaseServer, image: str, tmp_path: Path) -> None:
+def test_server_in_a_pod_is_verified_in_its_own_image(server: CaseServer, image: str) -> None:
     server.create("create extension timescaledb")
     server.sql("""create table reading (at timestamptz not null); select create_hypertable('reading', 'at');
         insert into reading values (now())""")
-    backup = back_up(server.access(), tmp_path)
+    backup = back_up(server.access())
 
     with pytest.raises(PreflightFailed, match="missing the extensions timescaledb"):
         verify_deep(backup)

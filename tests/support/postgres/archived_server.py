@@ -76,7 +76,7 @@ class Shop:
         return datetime.now(UTC)
 
     def dump_details(self) -> dict[str, Any]:
-        with open_dump(NetworkDatabase(self.server.dsn("shop"), None, ()), checksums=True) as dump:
+        with open_dump(NetworkDatabase(self.server.dsn("shop"), ()), checksums=True) as dump:
             while os.read(dump.fileno(), 65536):
                 pass
             dump.finish()

@@ -43,16 +43,14 @@ def _directives(case: str, name: str) -> list[str]:
     return re.findall(rf"^-- {name}: (.*)", CASES[case], re.MULTILINE)
 
 
-def assert_restored(
-    case: str, source: CaseServer, target: CaseServer, staging: Path, *, route: str, exists: bool
-) -> None:
+def assert_restored(case: str, source: CaseServer, target: CaseServer, *, route: str, exists: bool) -> None:
     """Restore a case, and compare both servers. With ``exists``, the target has a database with awkward settings."""
     source.create(CASES[case])
     target.clear()
     if exists:
         target.create(";".join(f"alter database {NAME} set {setting}" for setting in _OBSTACLES))
 
-    result = back_up(source.access(route), staging, content=not exists).restore(target.access(route))
+    result = back_up(source.access(route), content=not exists).restore(target.access(route))
 
     assert_reported(result.refused, _directives(case, "REFUSED"))
     assert_reported(result.warnings, _directives(case, "WARNING"))
@@ -70,11 +68,11 @@ def assert_restored(
     assert restored == original, set(restored) ^ set(original)
 
 
-def assert_verified(case: str, source: CaseServer, staging: Path) -> None:
+def assert_verified(case: str, source: CaseServer) -> None:
     """Restore a case into a scratch server, which must refuse the same objects as a target."""
     source.create(CASES[case])
 
-    report = verify_deep(back_up(source.access(), staging))
+    report = verify_deep(back_up(source.access()))
 
     assert report.problems == report.warnings == (), report
     assert_reported(list(report.refused), _directives(case, "REFUSED"))

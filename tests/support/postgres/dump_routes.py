@@ -36,7 +36,7 @@ from tests.support.vault.verify_source import ContentReport, verify_source
 
 Access = NetworkDatabase | DatabaseInPod
 
-ROUTES = ("dsn", "pod", "directory")
+ROUTES = ("dsn", "pod")
 NAME = "billing"
 
 
@@ -76,8 +76,7 @@ class CaseServer:
             kube: Any = LocalPod(self.postgres, self.directory / "postgres" / "data")
             return _find_in_pod(kube, PodDatabase(workload="space/pod"), pod, tuple).client.with_database(NAME)
         login = {"user": user, "password": f"{user}-password"} if user else {}
-        staging = self.directory / "staging" if route == "directory" else None
-        return NetworkDatabase(parse_dsn(self.postgres.address(NAME, **login), "dsn"), staging, ())
+        return NetworkDatabase(parse_dsn(self.postgres.address(NAME, **login), "dsn"), ())
 
 
 @dataclass(frozen=True)
@@ -105,14 +104,14 @@ class CaseBackup:
         return result
 
 
-def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBackup:
+def back_up(access: Access, *, content: bool = True) -> CaseBackup:
     vault = MemoryVault()
     vault.create()
     with open_dump(access, checksums=content) as running:
         stored = vault.store("archive", running, file_name="database.dump")
         details = running.details()
     entry = source(f"database/{NAME}", archive="archive", size=stored.size, sha256=stored.sha256, details=details)
-    return CaseBackup(entry, DumpOrigin(vault, staging, SilentTask()))
+    return CaseBackup(entry, DumpOrigin(vault, SilentTask()))
 
 
 def fail_on_refusal(refused: object) -> None:

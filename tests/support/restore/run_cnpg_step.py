@@ -108,7 +108,7 @@ class RestoreSteps:
     def load(self, database: str, *, resumed: bool) -> Any:
         target = self.target_database(database)
         with PlainReporter().task(f"loading {database}") as task:
-            origin = DumpOrigin(self._vault(target.source), Path("/nonexistent"), task)
+            origin = DumpOrigin(self._vault(target.source), task)
             load_and_verify.load_dump(target, origin, sessions=JOBS, resumed=resumed)
 
     def _vault(self, source: SourceEntry) -> Vault:

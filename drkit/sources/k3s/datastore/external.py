@@ -247,7 +247,7 @@ def dump_postgresql(node: Node, server: K3sServerInspection, bin_dirs: tuple[Pat
         revision, bootstrap_keys = _query_kine(dsn)
         require_bootstrap_key(bootstrap_keys, server)
 
-        source = DatabaseSource("datastore", dsn, content_checksums=False, staging=None, bin_dirs=bin_dirs)
+        source = DatabaseSource("datastore", dsn, content_checksums=False, bin_dirs=bin_dirs)
         stream = stack.enter_context(source.open())
         yield AnnotatedStream(stream, {"revision": revision, "bootstrap": list(bootstrap_keys)})
 

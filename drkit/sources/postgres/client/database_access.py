@@ -9,7 +9,7 @@ from __future__ import annotations
 import select
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -26,7 +26,6 @@ from drkit.cluster.sql.session import (
 )
 from drkit.common import process, stall_timer
 from drkit.common.errors import DrkitError, SourceFailed
-from drkit.common.state import workspace
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, PgRestore
 
@@ -36,12 +35,6 @@ if TYPE_CHECKING:
 
 CUSTOM_FORMAT = "pg_dump-custom"
 """The output of ``pg_dump --format=custom``, which is streamed without touching a disk."""
-DIRECTORY_FORMAT = "pg_dump-directory-tar"
-"""A tar archive of the output of ``pg_dump --format=directory``, the format that parallel jobs can write."""
-
-_PARALLEL_JOBS = 2
-_REPRODUCIBLE_TAR_OPTIONS = ("--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner")
-"""With these, an unchanged database gives the same tar archive, which the vault can deduplicate."""
 
 
 class DumpProcess(Protocol):
@@ -70,11 +63,6 @@ class DumpSource(Protocol):
     @property
     def address(self) -> str:
         """A text that identifies the PostgreSQL server if its system identifier is unreadable."""
-        ...
-
-    @property
-    def dump_format(self) -> str:
-        """``CUSTOM_FORMAT`` or ``DIRECTORY_FORMAT``."""
         ...
 
     def connect(self) -> ManagedSession:
@@ -128,7 +116,7 @@ class DatabaseServer(Protocol):
         """Open a session. Raises ``SourceFailed``."""
         ...
 
-    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:
+    def check_can_load(self, major: int, disk_bytes: int | None) -> None:
         """Check for the required programs and disk space, without changing anything.
 
         Args:
@@ -170,8 +158,6 @@ class NetworkDatabase:
     """
 
     dsn: Dsn
-    staging: Path | None
-    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
     bin_dirs: tuple[Path, ...]
     """The directories that are searched first for client programs."""
 
@@ -185,10 +171,6 @@ class NetworkDatabase:
         host = parameters.get("host") or parameters.get("hostaddr") or ""
         port = parameters.get("port", "5432")
         return f"{host}:{port}"
-
-    @property
-    def dump_format(self) -> str:
-        return CUSTOM_FORMAT if self.staging is None else DIRECTORY_FORMAT
 
     def connect(self) -> PsycopgSession:
         import psycopg  # noqa: PLC0415 - slow import
@@ -204,20 +186,15 @@ class NetworkDatabase:
 
     @contextmanager
     def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:
-        """Yield the running pg_dump. With ``staging``, wait for its end, and yield the tar that streams its files."""
         program = programs.find_client("pg_dump", major, self.bin_dirs)
+        argv = [program, "--format=custom", "--compress=0", *arguments]
+        with libpq_environment(self.dsn) as (env, fds):
+            running = process.spawn(argv, env=env, pass_fds=fds, large_buffers=True)
 
-        with ExitStack() as stack:
-            directory = None
-            if self.staging is None:
-                running = self._spawn([program, "--format=custom", "--compress=0", *arguments])
-            else:
-                directory = stack.enter_context(workspace(self.staging)) / "dump"
-                self._dump_to_directory(program, directory, arguments)
-                running = _stream_as_tar(directory)
-
-            stack.callback(process.stop, running)
-            yield LocalDumpProcess(running, label=self.display_name, name=Path(program).name, directory=directory)
+        try:
+            yield LocalDumpProcess(running, label=self.display_name, name=Path(program).name)
+        finally:
+            process.stop(running)
 
     @property
     def database(self) -> str:
@@ -240,7 +217,7 @@ class NetworkDatabase:
     def with_login(self, login: Login) -> NetworkDatabase:
         return replace(self, dsn=self.dsn.with_login(login))
 
-    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
+    def check_can_load(self, major: int, disk_bytes: int | None) -> None:  # noqa: ARG002 - free space is unknown
         """Check only that pg_restore is installed."""
         self.pg_restore(major)
 
@@ -252,29 +229,6 @@ class NetworkDatabase:
         """Return false: a connection string does not identify the server behind it."""
         return False
 
-    def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
-        with libpq_environment(self.dsn) as (env, fds):
-            return process.spawn(argv, env=env, pass_fds=fds, large_buffers=True)
-
-    def _dump_to_directory(self, program: str, directory: Path, arguments: Sequence[str]) -> None:
-        """Run a parallel pg_dump to its end. The growth of its files shows the stall timer that it makes progress."""
-
-        def written_bytes() -> int:
-            return sum(file.stat().st_size for file in directory.glob("*"))
-
-        options = ["--format=directory", f"--jobs={_PARALLEL_JOBS}", "--compress=0", f"--file={directory}"]
-        child = self._spawn([program, *options, *arguments])
-        try:
-            with stall_timer.measured_by(written_bytes):
-                LocalDumpProcess(child, label=self.display_name, name=Path(program).name).finish()
-        finally:
-            process.stop(child)
-
-
-def _stream_as_tar(directory: Path) -> subprocess.Popen[bytes]:
-    argv = ["tar", "--create", "--file=-", *_REPRODUCIBLE_TAR_OPTIONS, f"--directory={directory}", "."]
-    return process.spawn(argv, env=process.clean_environment())
-
 
 class LocalDumpProcess:
     """A ``DumpProcess`` on this machine.
@@ -284,9 +238,7 @@ class LocalDumpProcess:
         name: what error messages call the program.
     """
 
-    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str, directory: Path | None = None) -> None:
-        self.directory = directory
-        """Where the files of a directory dump are. None for a dump in the custom format."""
+    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str) -> None:
         self._child = child
         self._label = label
         self._name = name

@@ -23,7 +23,6 @@ from drkit.cluster.sql.connection import Login
 from drkit.cluster.sql.pod_client import PodClient
 from drkit.cluster.sql.stored_settings import UNKNOWN_MAJOR
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed
-from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
 from drkit.sources.postgres.load.pg_restore import (
     MESSAGE_ENVIRONMENT,
     SESSION_OPTIONS,
@@ -64,8 +63,6 @@ class DatabaseInPod(PodClient):
     ``PodClient`` provides the SQL sessions, and the methods that build a client's command and run it in the pod.
     """
 
-    dump_format: str = CUSTOM_FORMAT
-
     def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:
         argv = self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments, major=major)
         return self._execute(argv)
@@ -93,13 +90,7 @@ class DatabaseInPod(PodClient):
     def with_login(self, login: Login) -> Self:
         return replace(self, login=login)
 
-    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - the pod's programs have the server's version
-        if dump_format != CUSTOM_FORMAT:
-            raise PreflightFailed(
-                f"{self.display_name}: a dump created in a staging directory cannot be restored inside a pod",
-                "restore it through a connection string: targets.….databases",
-            )
-
+    def check_can_load(self, major: int, disk_bytes: int | None) -> None:  # noqa: ARG002 - the pod's programs have the server's version
         try:
             free = self.free_bytes()
         except SourceFailed as error:

@@ -20,7 +20,6 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Protocol
 
 from drkit.cluster.sql import session
@@ -36,7 +35,6 @@ from drkit.sources.postgres.dump_format import (
     Toc,
     TocEntry,
     barrier_entry,
-    file_blocks,
     statement_entry,
 )
 from drkit.sources.postgres.source_settings import neutral_script
@@ -191,10 +189,10 @@ class StoredDump:
     """A dump that can be read repeatedly. The caller must ``close`` it.
 
     Args:
-        content: the directory of a directory dump, or a function that streams a custom-format dump of ``size`` bytes.
+        content: a function that streams a custom-format dump of ``size`` bytes.
     """
 
-    def __init__(self, content: Path | Callable[[], Generator[bytes]], size: int) -> None:
+    def __init__(self, content: Callable[[], Generator[bytes]], size: int) -> None:
         self._content = content
         self._size = size
         self._streams = ExitStack()
@@ -202,15 +200,11 @@ class StoredDump:
         """The stream that the table of contents came from, until its data is read."""
         self.toc, self._unread = self._open()
 
-    @property
-    def is_directory(self) -> bool:
-        return not callable(self._content)
-
     def close(self) -> None:
         self._streams.close()
 
     def _open(self) -> tuple[Toc, DumpReader]:
-        blocks = self._content() if callable(self._content) else file_blocks(self._content / "toc.dat")
+        blocks = self._content()
         self._streams.callback(blocks.close)
 
         reader = DumpReader(blocks)
@@ -241,14 +235,8 @@ class StoredDump:
         return sizes
 
     def _read_tables(self, entries: Sequence[TocEntry]) -> Iterator[tuple[int, bytes]]:
-        if callable(self._content):
-            _, reader = self._open()
-            yield from reader.table_data({entry.id for entry in entries})
-            return
-
-        for entry in entries:
-            for block in file_blocks(self._content / entry.file_name):
-                yield entry.id, block
+        _, reader = self._open()
+        yield from reader.table_data({entry.id for entry in entries})
 
     def run(
         self,
@@ -261,11 +249,10 @@ class StoredDump:
         """Restore the entries, and return pg_restore's exit status and stderr.
 
         The status is 0 or 1. Pass both values to ``require_completed``: with 1, either some statements were refused, or
-        pg_restore gave up. For a directory dump, this overwrites the file ``toc.dat``.
+        pg_restore gave up.
 
         Args:
-            parallel: ``options`` include ``--jobs``. That cannot read a pipe, so the entries may have data only if
-                this is a directory dump.
+            parallel: ``options`` include ``--jobs``. That cannot read a pipe, so the entries must have no data.
             suffix: additional data blocks, which follow the stream once its checksum has matched.
 
         Raises:
@@ -273,11 +260,7 @@ class StoredDump:
         """
         toc = self.toc.serialize(map(_with_entry_id, entries), session_setup=_SESSION_SETUP)
 
-        if isinstance(self._content, Path):
-            # pg_restore reads the directory itself, and gets no input.
-            (self._content / "toc.dat").write_bytes(toc)
-            status, stderr = program.run([*options, str(self._content)], blocks=(), size=0, as_file=False)
-        elif any(entry.has_data for entry in entries):
+        if any(entry.has_data for entry in entries):
             status, stderr = self._run_with_data(program, options, toc, suffix)
         else:
             # Without data, the table of contents is the entire archive, so the dump is not read.
@@ -321,13 +304,11 @@ class StoredDump:
 
         Privileges, large objects and materialized views would not be part of the transaction.
         """
-        script = [statement_entry(self.toc, number=1, statement=f"begin; {before}"), *entries]
-        suffix = b""
-        if not self.is_directory:
-            # pg_restore waits at the barrier for the suffix, which is sent only once the checksum has matched.
-            barrier, suffix = barrier_entry(self.toc, number=2)
-            script.append(barrier)
-        script.append(statement_entry(self.toc, number=3, statement=f"{after} commit;"))
+        begin = statement_entry(self.toc, number=1, statement=f"begin; {before}")
+        # pg_restore waits at the barrier for the suffix, which is sent only once the checksum has matched.
+        barrier, suffix = barrier_entry(self.toc, number=2)
+        commit = statement_entry(self.toc, number=3, statement=f"{after} commit;")
+        script = [begin, *entries, barrier, commit]
 
         status, stderr = self.run(program, script, *options, suffix=suffix)
         if errors := parse_errors(stderr):

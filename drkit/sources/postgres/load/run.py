@@ -238,7 +238,7 @@ class DumpLoad:
 
             free_connections = count_free_connections(self._runner.table_session())
             jobs = min(jobs, free_connections - 1)  # pg_restore has a connection besides those of its jobs
-            self._fill_tables(jobs=jobs)
+            self._fill_tables()
             self._create_indexes_and_rest(jobs=jobs)
             self._settle_errors(self._runner.finish())  # all objects have their real owners from here on
 
@@ -273,14 +273,12 @@ class DumpLoad:
         self._settle_errors(errors)
         self._report_differences()
 
-    def _fill_tables(self, *, jobs: int) -> None:
+    def _fill_tables(self) -> None:
         """Restore the rows. Tables whose generated columns may read other tables come last."""
         late_tables = find_late_tables(self._toc)
         late_data = [entry for entry in self._section(DATA) if self._toc.name(entry) in late_tables]
         data = [entry for entry in self._section(DATA) if self._toc.name(entry) not in late_tables]
 
-        if self._dump.is_directory:
-            data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
         errors = self._run(data) + self._run(late_data)
 
         # A domain's check may read a table that is loaded later. Repeating the rows comes before removing the check,
@@ -296,7 +294,7 @@ class DumpLoad:
 
     def _create_indexes_and_rest(self, *, jobs: int) -> None:
         """Restore everything that follows the rows, except event triggers."""
-        rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
+        rest = self._run_in_parallel(self._section(POST_DATA), jobs)
         privileges = [entry for entry in self._toc.entries if entry.kind in _PRIVILEGES]
         errors = self._run(rest + privileges)
         self._schemas.complete()
@@ -400,12 +398,12 @@ class DumpLoad:
 
         return raised
 
-    def _run_in_parallel(self, entries: list[TocEntry], kinds: Sequence[str], jobs: int) -> list[TocEntry]:
-        """Restore the entries of these kinds in parallel, and return all entries that the caller still has to run.
+    def _run_in_parallel(self, entries: list[TocEntry], jobs: int) -> list[TocEntry]:
+        """Restore the entries of the kinds ``_PARALLEL``, and return all entries that the caller still has to run.
 
         Those include the refused ones. If there is only one job or one such entry, nothing is restored here.
         """
-        ids = {entry.id for entry in entries if entry.kind in kinds and self._runner.runs_with_tables(entry)}
+        ids = {entry.id for entry in entries if entry.kind in _PARALLEL and self._runner.runs_with_tables(entry)}
         parallel_entries = [self._adapt(entry) for entry in entries if entry.id in ids]
         if min(jobs, len(parallel_entries)) <= 1:
             return entries

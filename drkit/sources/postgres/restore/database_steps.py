@@ -18,8 +18,6 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from tempfile import gettempdir
 
 from drkit.cluster import cnpg
 from drkit.cluster.kube.api import KubeClient
@@ -403,7 +401,7 @@ class LoadDatabase(DatabaseStep):
     def run(self, call: StepCall) -> LoadedDatabase:
         context = call.context
         database = self.target(call)
-        origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
+        origin = DumpOrigin(call.vault, call.task)
 
         # Two databases with one session each use as much CPU as one database with two sessions.
         sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
@@ -683,7 +681,7 @@ def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
         if plan.request.new_name:
             dsn = dsn.with_database(other_name(plan.request, dsn.database))
         dsn = replace(dsn, application=application_name(context.restore_id))
-        databases[entry.name] = NetworkDatabase(dsn, None, tuple(context.config.postgresql.bin_dirs))
+        databases[entry.name] = NetworkDatabase(dsn, tuple(context.config.postgresql.bin_dirs))
 
     return databases
 

@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 
 from drkit.cluster.sql.session import (
     INVALID_PARAMETER_VALUE,
@@ -293,8 +292,6 @@ class DumpOrigin:
     """The inputs for reading a dump from its vault."""
 
     vault: Vault
-    staging: Path
-    """The directory in which a directory-format dump may be unpacked."""
     task: Task
 
 
@@ -480,7 +477,7 @@ class _DatabaseLoad:
         origin = self.origin
         program = server.pg_restore(self._major(session))
 
-        with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
+        with open_stored_dump(origin.vault, source, origin.task) as dump:
             try:
                 yield DumpLoad(dump, program, session, DumpDetails.of(source))
             except RestoreFailed as error:

@@ -113,7 +113,7 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
             raise TargetNotEmpty(f"{server.display_name} already has {taken}", "choose another name with --as")
 
         program = server.pg_restore(max(server_major(session), client_major(database.details)))
-        with open_stored_dump(origin.vault, database.source, origin.staging, origin.task) as dump:
+        with open_stored_dump(origin.vault, database.source, origin.task) as dump:
             toc = dump.toc
             table = next(entry for entry in toc.entries if entry.kind == "TABLE" and toc.name(entry) == old)
             data = [entry for entry in toc.entries if entry.kind == TABLE_DATA and toc.name(entry) in row_counts]

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from tempfile import gettempdir
-
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.sql.connection import APPLICATION_NAME
 from drkit.common.errors import PreflightFailed
@@ -49,7 +46,7 @@ class RestoreTable(Step):
         else:
             destination = _live_database(context.config, call.source)
 
-        origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
+        origin = DumpOrigin(call.vault, call.task)
         name, rows = restore_table(TargetDatabase(destination, call.source), origin, self.request)
 
         point = context.plan.point_of(self.source)
@@ -68,7 +65,7 @@ def _database_in_target(context: RestoreContext, source: str) -> RestoreDestinat
             "add it, or omit --to to restore into the database that was backed up",
         )
 
-    return NetworkDatabase(read_dsn(entries[name], section), None, tuple(context.config.postgresql.bin_dirs))
+    return NetworkDatabase(read_dsn(entries[name], section), tuple(context.config.postgresql.bin_dirs))
 
 
 def _live_database(config: Config, backup: SourceEntry) -> RestoreDestination:
@@ -88,6 +85,6 @@ def _live_database(config: Config, backup: SourceEntry) -> RestoreDestination:
 
     for entry in config.databases:
         if isinstance(entry, DsnDatabase) and source == f"database/{entry.name}":
-            return NetworkDatabase(read_dsn(entry, "databases"), None, tuple(config.postgresql.bin_dirs))
+            return NetworkDatabase(read_dsn(entry, "databases"), tuple(config.postgresql.bin_dirs))
 
     raise PreflightFailed(f"databases has no database for {source}", "name a target with --to")

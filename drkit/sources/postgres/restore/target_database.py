@@ -315,7 +315,7 @@ def _check_versions(session: SqlSession, server: DatabaseServer, database: Targe
         )
 
     details = database.details
-    server.check_can_load(max(major, client_major(details)), details.dump_format, details.disk_bytes)
+    server.check_can_load(max(major, client_major(details)), details.disk_bytes)
 
 
 def _require_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:

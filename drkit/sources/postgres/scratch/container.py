@@ -86,7 +86,7 @@ def start_container_server(
 
     Args:
         image: needs ``sh``, a user ``postgres``, and PostgreSQL's programs on PATH. Pulled if missing.
-        parent: the directory for the socket and unpacked dumps. The default is the temporary directory.
+        parent: the directory for the socket and a base backup. The default is the temporary directory.
         seed: a base backup to recover, or the settings of an empty server.
 
     Raises:

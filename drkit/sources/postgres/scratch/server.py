@@ -78,7 +78,7 @@ class ScratchServer:
     directory: Path
     """The socket directory, accessible only to drkit's user, the server's user and root."""
     dumps: Path
-    """The directory for unpacked dumps. Clients can read it, and the server cannot write to it."""
+    """A directory that clients can read, and that the server cannot write to."""
     client: Callable[[str], Sequence[str]]
     """Returns the command for a client such as ``pg_restore``, or raises ``PreflightFailed``."""
     user: str = ""

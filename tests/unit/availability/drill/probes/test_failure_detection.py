@@ -122,7 +122,7 @@ def test_writes_missing_on_promoted_replica_are_reported_as_lost(
         assert missing <= {number for (number,) in on_primary.execute(query)}, "the old primary still has the rows"
 
         row_sets = read_all_instances(
-            recorder, RUN, ["w"], [LedgerInstance("main-db-2", NetworkDatabase(replica, None, ()))], timeout=0
+            recorder, RUN, ["w"], [LedgerInstance("main-db-2", NetworkDatabase(replica, ()))], timeout=0
         )
         for row_set in row_sets:
             recorder.write(row_set)

@@ -25,7 +25,7 @@ ROW = f"insert into {TABLE} (run, probe, number) values ('run', 'w', %s)"
 
 
 def by_dsn(dsn: Dsn) -> NetworkDatabase:
-    return NetworkDatabase(dsn, None, ())
+    return NetworkDatabase(dsn, ())
 
 
 @pytest.fixture(scope="module")
