@@ -98,7 +98,7 @@ def _start_lab(config: Path, servers: int) -> None:
 
     subprocess.run([DRKIT, "lab", "up", *_LAB, "--servers", str(servers), "--workload"], check=True)
     production = load_config(config).health[0].url
-    update_config(config, {("drills", "cooldown"): 5, ("health",): [{"url": production}]})
+    update_config(config, {("health",): [{"url": production}]})
     config.with_name("chaos").mkdir()
 
 

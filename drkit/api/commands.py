@@ -64,7 +64,6 @@ class RestoreOptions(_CommonOptions, total=False):
 class UndoOptions(_CommonOptions, total=False):
     """The options that ``drkit undo --help`` explains."""
 
-    to: str
     where: str
     keep_added: bool
 

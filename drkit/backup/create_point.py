@@ -64,7 +64,7 @@ class ManualBackup:
     """What the user has asked for in a backup by hand."""
 
     keep: timedelta | None = None
-    """How long to keep the point. Default: each vault's ``keep.manual``."""
+    """How long to keep the point. Default: 14 days."""
     note: str = ""
 
     def mark(self, draft: Descriptor) -> Descriptor:

@@ -56,9 +56,7 @@ def backup(
     what: Annotated[BackupScope | None, typer.Argument(help="Back up only this group. Default: everything.")] = None,
     keep: Annotated[
         str | None,
-        typer.Option(
-            "--keep", metavar="DURATION", help="Keep the point this long, such as 90d. Default: keep.manual, 14d."
-        ),
+        typer.Option("--keep", metavar="DURATION", help="Keep the point this long, such as 90d. Default: 14d."),
     ] = None,
     note: Annotated[str, typer.Option("--note", metavar="TEXT", help="Name the point in drkit points.")] = "",
     scheduled: Annotated[

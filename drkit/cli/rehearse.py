@@ -28,16 +28,13 @@ from drkit.cli.common import (
 from drkit.cli.download_prompt import offers_downloads
 from drkit.cli.restore_options import (
     AllowDataLossOption,
-    AtOption,
     ExpectPointOption,
     FromVaultOption,
     ModeOption,
-    OnlyOption,
     PlanOption,
     PointOption,
     TargetOption,
     parse_mode,
-    parse_restore_time,
 )
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import UsageError
@@ -84,9 +81,7 @@ def rehearse(
     failover: Annotated[
         str, typer.Option("--failover", metavar="TIME", help="Drill, harden it for this goal, and drill again.")
     ] = "",
-    only: OnlyOption = None,
     point: PointOption = "latest",
-    at: AtOption = "",
     from_vault: FromVaultOption = "",
     expect_point: ExpectPointOption = None,
     allow_data_loss: AllowDataLossOption = False,
@@ -115,9 +110,7 @@ def rehearse(
     restore = RestoreRequest(
         expires=_parse_expiry(lifetime),
         temporary=not keep,
-        only=tuple(only or ()),
         point=point,
-        at=parse_restore_time(at),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
         allow_data_loss=allow_data_loss,

@@ -25,7 +25,6 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
-from drkit.cli.completion import complete_targets
 from drkit.cli.download_prompt import offers_downloads
 from drkit.cli.restore_options import (
     AllowDataLossOption,
@@ -70,12 +69,6 @@ def undo(
         str, typer.Option("--as", metavar="NAME", help="Restore a database or table beside the live one.")
     ] = "",
     where: Annotated[str, typer.Option(metavar="SQL", help="Restore only these rows of the table.")] = "",
-    to: Annotated[
-        str,
-        typer.Option(
-            "--to", metavar="TARGET", autocompletion=complete_targets, help="Create the table in this target."
-        ),
-    ] = "",
     plan: Annotated[bool, typer.Option("--plan", help="Only show what would change.")] = False,
     confirm: ConfirmOption = "",
     take: TakeOption = None,
@@ -99,7 +92,6 @@ def undo(
     from drkit.vault.site import open_site
 
     request = RestoreRequest(
-        target=to,
         only=tuple(names),
         at=parse_restore_time(at),
         point=point,

@@ -7,7 +7,6 @@ without an entry. ``drkit verify --deep`` tests the dump by loading it into a te
 from __future__ import annotations
 
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Self
 
 from pydantic import Field, model_validator
@@ -68,8 +67,6 @@ class CommandSourceConfig(Model):
 class VerifyConfig(Model):
     """Settings for ``drkit verify --deep``."""
 
-    bin_dirs: list[Path] = []
-    """Further directories to search for the database servers and clients that load the dumps of ``command_sources``."""
     skip_restore: list[str] = []
     """Shell patterns for the sources whose restore you test yourself. They are only read, which is a risk to accept."""
 

@@ -111,7 +111,6 @@ def _as_seen_from_inside(config: Config, setup: PodSetup) -> Config:
         ("cluster", "ssh"): ssh,
         ("cluster", "servers"): setup.servers,
         ("cluster", "agents"): [],
-        ("metrics", "textfile"): None,
     }
     for name in config.vaults:
         changes["vaults", name, "ssh", "known_hosts"] = placeholder

@@ -1,8 +1,6 @@
-"""Models of the ``schedule`` and ``metrics`` sections, which configure unattended jobs."""
+"""The model of the section ``schedule``, which configures unattended jobs."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 from pydantic import Field
 
@@ -27,18 +25,9 @@ class ScheduleConfig(Model):
     """Runs ``drkit verify``, which compares archives with their checksums."""
     verify_deep: Cron | None = "0 5 * * 0"
     """Includes a normal verification, which is why ``verify`` skips Sundays."""
-    harden: Cron | None = "*/15 * * * *"
-    """Runs ``drkit harden``, if patches are declared."""
     reap: Cron | None = "10 * * * *"
     """Removes expired and abandoned rehearsals. Runs only if a target supports rehearsals."""
     drills: Cron | None = None
     """Runs the allowed scenarios of the suite ``nightly``."""
     rehearsal: Cron | None = "30 7 * * *"
     """Rehearses if that is due: monthly, and after a change that matters. Runs only with a ``rehearsal.budget``."""
-
-
-class MetricsConfig(Model):
-    """Where ``drkit schedule`` publishes metrics after each job."""
-
-    textfile: Path | None = None
-    """For node_exporter's textfile collector: ``NAME.prom``."""

@@ -26,7 +26,7 @@ from drkit.config.dns_section import DnsAccount
 from drkit.config.failover_section import FailoverConfig
 from drkit.config.health_section import HealthUrl
 from drkit.config.image_section import ImagesConfig
-from drkit.config.job_sections import MetricsConfig, ScheduleConfig
+from drkit.config.job_sections import ScheduleConfig
 from drkit.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
 from drkit.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
 from drkit.config.rehearsal_section import RehearsalConfig
@@ -109,7 +109,6 @@ class Config(Model):
     schedule: ScheduleConfig = ScheduleConfig()
     kubernetes: KubernetesConfig | None = None
     notify: NotifyConfig = NotifyConfig()
-    metrics: MetricsConfig = MetricsConfig()
     targets: dict[str, Target] = {}
     """Restore targets by name, for ``drkit restore --to NAME``. ``here``, the live cluster, is built in."""
     _derived_vaults: dict[str, str] = PrivateAttr(default_factory=dict)

@@ -165,8 +165,6 @@ class RetentionPolicy(Model):
 
     within: Seconds = 3 * 86400.0
     """Every recovery point is kept for this time. 0 turns the rule off."""
-    manual: Seconds = 14 * 86400.0
-    """A point that you make with ``drkit backup`` is kept for this time, unless ``--keep`` gives another."""
     daily: int = Field(default=7, ge=0)
     """The number of days whose newest recovery point is kept."""
     weekly: int = Field(default=4, ge=0)
@@ -174,7 +172,7 @@ class RetentionPolicy(Model):
     monthly: int = Field(default=0, ge=0)
     """The number of months whose newest recovery point is kept."""
 
-    @field_validator("within", "manual")
+    @field_validator("within")
     @classmethod
     def _refuse_mistaken_unit(cls, seconds: float) -> float:
         if 0 < seconds < MIN_KEEP_SECONDS:
@@ -377,10 +375,6 @@ class DrillsConfig(Model):
     """The address for HTTP probes, bypassing DNS. Usually the load balancer's."""
     database: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
     """The PostgreSQL cluster (``namespace/name``) to drill. Default: each in turn."""
-    windows: dict[str, dict[Literal["pages", "writes", "reads", "api", "dns", "tcp"], Seconds]] = {}
-    """The longest allowed outages by scenario, such as ``worker-down: {pages: 60s}``. They override the baseline."""
-    cooldown: Seconds = 60.0
-    """The pause between two drills of a suite."""
     k3s_binary: Path | None = None
     """The binary that ``upgrade-k3s`` installs: a later patch release for the nodes' architecture."""
 
@@ -456,8 +450,6 @@ class TailscaleSetup(Model):
 
     auth_key: Secret | None = None
     """A reusable auth key, or the secret of an OAuth client. Default: the backed-up key."""
-    api_token: Secret | None = None
-    """An access token or OAuth secret that may read keys, so that ``--plan`` can ask whether an auth key works."""
     installer: DownloadUrl | Path = Field(default="https://tailscale.com/install.sh", union_mode="left_to_right")
     """A URL that the new machine downloads, or a file on this machine."""
 

@@ -75,7 +75,7 @@ def render_config(discovery: DiscoveredCluster) -> str:
     ]
     if not discovery.database:
         sections += [_volumes_section(), _health_section(discovery.health_urls), _drills_section(discovery)]
-    sections += [_notify_section(), _metrics_section(), _targets_section(discovery)]
+    sections += [_notify_section(), _targets_section(discovery)]
 
     paragraphs = ["\n".join(lines) for lines in sections]
     return "\n\n".join(paragraphs) + "\n"
@@ -297,10 +297,6 @@ def _is_namespaced_name(name: str) -> bool:
 
 def _notify_section() -> Iterator[str]:
     yield _disabled("notify: {urls: [{env: NOTIFY_URL}]}", "failure notifications; test with `drkit notify --test`")
-
-
-def _metrics_section() -> Iterator[str]:
-    yield _disabled("metrics: {textfile: /var/lib/prometheus/node-exporter/drkit.prom}", "written after each job")
 
 
 def _targets_section(discovery: DiscoveredCluster) -> Iterator[str]:

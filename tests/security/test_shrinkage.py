@@ -171,11 +171,11 @@ def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: 
         site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
         settings = f', schedule: "0 3 * * *", {KEEP_ONE_DAY}'
         site.write({"shop": small_database}, vault=settings, extra_yaml="notify: {urls: [{env: NOTIFY_URL}]}")
-        good = site.run("backup", "--json").json()["id"]
+        good = site.run("backup", "--scheduled", "--json").json()["id"]
         with site.connect(small_database) as connection:
             connection.execute("truncate purchase")
 
-        assert "public.purchase: 2000 → 0 rows" in site.run("backup").out
+        assert "public.purchase: 2000 → 0 rows" in site.run("backup", "--scheduled").out
         bad = site.points()[0]["id"]
         site.run("schedule", "once", "backup/databases")
         assert f"drkit accept shrinkage/{bad}" in json.loads(receiver.sent.pop().body)["message"]

@@ -76,7 +76,7 @@ def server(lab_directory: Path) -> Iterator[CaseServer]:
         yield running
 
 
-def prepare(server: CaseServer, directory: Path, attack: str, *, owner: str = "shop") -> CaseBackup:
+def prepare(server: CaseServer, attack: str, *, owner: str = "shop") -> CaseBackup:
     server.create(f"set role shop; {SCHEMA} reset role; alter table account owner to {owner}", "owner shop")
     backup = back_up(server.access())
     server.sql(f"set role shop; {attack}; alter sequence calls restart")
@@ -94,11 +94,9 @@ def was_called(server: CaseServer, sequence: str) -> bool:
 
 @pytest.mark.parametrize("owner", ["shop", "current_user"])
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_table_restore_runs_expressions_without_privileges(
-    server: CaseServer, tmp_path: Path, attack: str, owner: str
-) -> None:
+def test_table_restore_runs_expressions_without_privileges(server: CaseServer, attack: str, owner: str) -> None:
     script, where = ATTACKS[attack]
-    assert restore(server, prepare(server, tmp_path, script, owner=owner), where) == 2
+    assert restore(server, prepare(server, script, owner=owner), where) == 2
     assert server.sql("select email, next from back order by 2") == [("a", 2), ("b", 3)]
     assert was_called(server, "calls")
     assert not was_called(server, "privileged_calls")
@@ -106,12 +104,12 @@ def test_table_restore_runs_expressions_without_privileges(
 
 
 @pytest.mark.parametrize("escape", ESCAPES)
-def test_expression_cannot_regain_privileges(server: CaseServer, tmp_path: Path, escape: str) -> None:
+def test_expression_cannot_regain_privileges(server: CaseServer, escape: str) -> None:
     attack = f"""{ESCAPE_TOOLS}
         create function attack() returns bool language plpgsql as $$ begin {ESCAPES[escape]}; return true; end $$;
         alter domain amount add check (attack()) not valid"""
     with pytest.raises(RestoreFailed, match="within security-"):
-        restore(server, prepare(server, tmp_path, attack))
+        restore(server, prepare(server, attack))
     assert not was_called(server, "privileged_calls")
     assert server.sql("select to_regclass('back')") == [(None,)]
 
@@ -148,10 +146,10 @@ def test_swapped_type_runs_no_code_when_the_new_table_is_analyzed(server: CaseSe
 
 
 @pytest.mark.parametrize("theft", ["select private.maintain()", "select count(*)::int from private.email"])
-def test_temporary_role_enters_only_named_schemas(server: CaseServer, tmp_path: Path, theft: str) -> None:
+def test_temporary_role_enters_only_named_schemas(server: CaseServer, theft: str) -> None:
     attack = f"""set check_function_bodies = off;
         create function length(varchar) returns int language sql as '{theft}'"""
-    backup = prepare(server, tmp_path, attack, owner="current_user")
+    backup = prepare(server, attack, owner="current_user")
     server.sql("""create schema private; create table private.email as select 'a' as address;
         create function private.maintain() returns int security definer language sql as 'select public.trap()'""")
     with pytest.raises(RestoreFailed, match="permission denied for schema"):
@@ -159,16 +157,16 @@ def test_temporary_role_enters_only_named_schemas(server: CaseServer, tmp_path: 
     assert restore(server, backup, "email in (table private.email)") == 1
 
 
-def test_expression_cannot_bypass_triggers(server: CaseServer, tmp_path: Path) -> None:
+def test_expression_cannot_bypass_triggers(server: CaseServer) -> None:
     attack = """create function length(varchar) returns int language plpgsql
         as 'begin insert into public.ledger values (1, 2); return 0; end'"""
-    backup = prepare(server, tmp_path, attack)
+    backup = prepare(server, attack)
     server.sql("create table ledger (id int unique, parent int references ledger (id)); grant insert on ledger to shop")
     with pytest.raises(RestoreFailed, match="violates foreign key"):
         restore(server, backup, "case paid when 1 then length(email) = 0 end")
 
 
-def test_objects_of_the_temporary_role_are_dropped_without_running_them(server: CaseServer, tmp_path: Path) -> None:
+def test_objects_of_the_temporary_role_are_dropped_without_running_them(server: CaseServer) -> None:
     attack = """grant create on schema public to public;
         create function length(varchar) returns int language plpgsql set search_path = public as $$ begin
             create domain checked as int check (trap() = 0);
@@ -177,22 +175,22 @@ def test_objects_of_the_temporary_role_are_dropped_without_running_them(server: 
             create index on planted ((id + trap())); create statistics sums on (id + trap()) from rest;
             return 0;
         end $$"""
-    backup = prepare(server, tmp_path, attack, owner="current_user")
+    backup = prepare(server, attack, owner="current_user")
     assert restore(server, backup, "case paid when 1 then length(email) = 0 end") == 1
     assert server.sql("select to_regclass('planted')") == [(None,)]
     assert not was_called(server, "privileged_calls")
 
 
-def test_policy_neither_runs_nor_hides_rows(server: CaseServer, tmp_path: Path) -> None:
+def test_policy_neither_runs_nor_hides_rows(server: CaseServer) -> None:
     attack = """alter table account enable row level security, force row level security;
         create policy hidden on account using (trap() = 1)"""
     with pytest.raises(RestoreFailed, match="row-level security"):
-        restore(server, prepare(server, tmp_path, attack), "paid not in (select paid from account)")
+        restore(server, prepare(server, attack), "paid not in (select paid from account)")
     assert not was_called(server, "calls")
 
 
-def test_other_users_act_as_the_owner_or_are_refused(server: CaseServer, tmp_path: Path) -> None:
-    backup = prepare(server, tmp_path, f"{CHECK}; grant all on schema public to outsider")
+def test_other_users_act_as_the_owner_or_are_refused(server: CaseServer) -> None:
+    backup = prepare(server, f"{CHECK}; grant all on schema public to outsider")
     with pytest.raises(PreflightFailed, match="outsider cannot act as the table's owner shop"):
         restore(server, backup, user="outsider")
     for user in ("member", "shop"):
@@ -202,8 +200,8 @@ def test_other_users_act_as_the_owner_or_are_refused(server: CaseServer, tmp_pat
     assert was_called(server, "privileged_calls")
 
 
-def test_owner_needs_no_privileges_on_the_new_schema(server: CaseServer, tmp_path: Path) -> None:
-    backup = prepare(server, tmp_path, f"revoke temporary on database {NAME} from public, shop")
+def test_owner_needs_no_privileges_on_the_new_schema(server: CaseServer) -> None:
+    backup = prepare(server, f"revoke temporary on database {NAME} from public, shop")
     server.sql("create schema private; alter default privileges revoke execute on functions from public")
     assert restore(server, backup, name="private.back") == 2
 

@@ -136,7 +136,6 @@ EVERY_OPTION: Values = {
         "urls": [{"file": "notify.url"}],
         "ping": {"backup/cluster": {"file": "ping.url"}},
     },
-    "metrics": {"textfile": "/var/lib/drkit.prom"},
     "dns": [{"provider": "cloudflare", "token": {"file": "dns.token"}, "read_token": {"file": "dns.read-token"}}],
     "targets": {"new-cluster": {"provider": "hetzner", "token": {"file": "write.token"}}},
     "kubernetes": {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
@@ -117,7 +116,6 @@ class EveryKind:
             "databases": [{"name": "shop", "dsn": {"file": "live"}}],
             "volumes": [{"namespace": "docfast"}],
             "command_sources": [{"workload": "shop/db", "preset": "redis"}],
-            "verify": {"bin_dirs": [self.pod.env["PATH"].partition(":")[0]]},
             "targets": {"new": target, "spare": {"databases": target["databases"]}},
         }
 
@@ -162,7 +160,7 @@ def every_kind(directory: Path, postgres: LabPostgres, live: str, spare: str) ->
         patch.setitem(KINDS, Notes.name, Notes(directory / "notes"))
         patch.setattr(AdminApi, "api", lambda *_: pod)
         patch.setattr(AdminApi, "reader", lambda *_: pod)
-        patch.setenv("PATH", f"{directory}/bin:{os.environ['PATH']}")  # the k3s of the target
+        patch.setenv("PATH", f"{directory}/bin:{pod.search_path}")  # the k3s of the target, and Redis
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             patch.setenv(variable, str(directory / variable))
         yield EveryKind(directory, pod, postgres, live, spare, redis_cli)

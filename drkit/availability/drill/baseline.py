@@ -2,9 +2,8 @@
 
 A *window* is the longest outage that a probe may have in a drill. It is the first of these that exists:
 
-1. The value in ``drills.windows`` of drkit.yaml.
-2. The *baseline*: the longest outage in the runs that the user chose with ``drkit drill baseline``, plus a margin.
-3. The *goal*, which is the window in the scenario's file.
+1. The *baseline*: the longest outage in the runs that the user chose with ``drkit drill baseline``, plus a margin.
+2. The *goal*, which is the window in the scenario's file.
 
 A ``GoalPolicy`` can put the goal first, or leave it out. All times are in seconds.
 """
@@ -22,7 +21,6 @@ from pydantic import computed_field
 
 from drkit.availability.drill import history
 from drkit.availability.drill.resolved_scenario import (
-    KIND_NAMES,
     SINGLE_POD,
     SINGLE_POD_LOST,
     Drill,
@@ -52,7 +50,7 @@ class GoalPolicy(Enum):
     """When a scenario's goals are its windows."""
 
     ALWAYS = auto()
-    """Even if there is a baseline or a value in ``drills.windows``."""
+    """Even if there is a baseline."""
     WITHOUT_BASELINE = auto()
     """Until the user accepts a run of the drill."""
     NEVER = auto()
@@ -133,23 +131,19 @@ def with_windows(drill: Drill, paths: Mapping[str, RequestPath], config: Config,
     """
     baseline = baseline_file(config.cluster.name).read()
     name = drill_name(drill.scenario, drill.database)
-    configured = {str(kind): seconds for kind, seconds in config.drills.windows.get(drill.scenario, {}).items()}
 
     has_baseline = any(entry.drill == name for entry in baseline.outages)
     uses_goals = policy is GoalPolicy.ALWAYS or (policy is GoalPolicy.WITHOUT_BASELINE and not has_baseline)
     if policy is GoalPolicy.ALWAYS:
         _log.info("judging %s by the scenario's goals: this suite always uses them", name)
     elif has_baseline:
-        _log.info("judging %s by drills.windows, or else by its accepted baseline", name)
+        _log.info("judging %s by its accepted baseline", name)
     elif uses_goals:
-        _log.info("judging %s by drills.windows, or else by the scenario's goals: it has no baseline", name)
+        _log.info("judging %s by the scenario's goals: it has no baseline", name)
     else:
-        _log.info("judging %s by drills.windows only: it has no baseline, and this suite uses no goals", name)
+        _log.info("not judging the outages of %s: it has no baseline, and this suite uses no goals", name)
 
     def choose_window(probe: Probe) -> float | None:
-        kind = KIND_NAMES.get(probe.kind, "")
-        if policy is not GoalPolicy.ALWAYS and kind in configured:
-            return configured[kind]
         if uses_goals or probe.window is None:
             return probe.window
 

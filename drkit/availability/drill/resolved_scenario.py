@@ -28,7 +28,7 @@ SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
 PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
 """The kinds available to scenarios. drkit adds a ``control`` probe to every drill."""
 KIND_NAMES = {HTTP: "pages", SQL_WRITE: "writes", SQL_READ: "reads", KUBE_API: "api", DNS: "dns", TCP: "tcp"}
-"""What verdicts and ``drills.windows`` call each kind."""
+"""What verdicts call each kind."""
 
 VIA_AFFECTED = "affected"
 """The ``via`` option of probes that tunnel through an affected node."""

@@ -45,7 +45,6 @@ from drkit.availability.drill.run import run_drill
 from drkit.availability.drill.scenario_files import (
     ScenarioFile,
     find_scenario,
-    find_scenarios,
     load_scenarios,
     load_suite,
 )
@@ -67,10 +66,13 @@ from drkit.vault.site import read_own_config
 
 _log = logging.getLogger(__name__)
 
+COOLDOWN_SECONDS = 60.0
+"""The pause between two drills."""
+
 Scenarios = Sequence[tuple[ScenarioFile, Scenario]]
 
 # A goal is the outage limit in a scenario's file. The claims suite always uses goals. The nightly suite never does:
-# it uses drills.windows and the baseline of accepted runs. Other runs use the goals until there is a baseline.
+# it uses the baseline of accepted runs. Other runs use the goals until there is a baseline.
 _GOAL_POLICY_BY_SUITE = {NIGHTLY: GoalPolicy.NEVER, CLAIMS: GoalPolicy.ALWAYS}
 
 
@@ -180,10 +182,6 @@ def _load_and_connect(request: DrillRequest, reporter: Reporter) -> tuple[DrillC
     check_forceable(request.forced)
     config, _ = read_own_config(file)  # verdicts are recorded under the cluster's name
 
-    scenario_names = {entry.name for entry in find_scenarios(file)}
-    for name in config.drills.windows.keys() - scenario_names:
-        reporter.warn(f"drills.windows: there is no scenario {name}")
-
     return open_target_cluster(config, file, reporter), scenarios
 
 
@@ -235,14 +233,13 @@ def _run_in_order(
     verdicts: list[Verdict] = []
     not_run: list[SkippedScenario] = []
 
-    cooldown = cluster.config.drills.cooldown
     needs_cooldown = False
     needs_cleanup = False
 
     for task in tasks:
         if needs_cooldown:
-            with reporter.task(f"cooling down for {format_duration(cooldown)}"):
-                process.pause(cooldown)
+            with reporter.task(f"cooling down for {format_duration(COOLDOWN_SECONDS)}"):
+                process.pause(COOLDOWN_SECONDS)
 
         try:
             if needs_cleanup:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-
 from pydantic import Field
 
 from drkit.common.errors import WrongKey
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
-from drkit.config.model import Config
 from drkit.sources.interfaces.continuous_archive import ContinuousStatus
 from drkit.sources.kinds import kind_of, read_continuous_status
 from drkit.vault.copies.copied_vault import report_to
@@ -99,7 +96,7 @@ def list_points(site: Site, reporter: Reporter, from_vault: str = "") -> PointLi
         reporter.warn(problem.message_with_hint)
 
     return PointList(
-        points=[_list_entry(point, site.config) for point in catalog.points],
+        points=[_list_entry(point) for point in catalog.points],
         problems=[problem.message for problem in catalog.problems],
         continuous=read_continuous_status(site.reading_from(vaults), reporter),
         wrong_key=any(isinstance(problem, WrongKey) for problem in catalog.problems),
@@ -122,7 +119,7 @@ def show_point(site: Site, name: str) -> ShownPoint:
             missing[descriptor.label(source)] = "removed by retention" if is_pruned else "archive MISSING or changed"
 
     # Both have the field ``complete``. The present condition replaces what was true when the point was sealed.
-    fields = dict(descriptor) | dict(_condition(point, site.config))
+    fields = dict(descriptor) | dict(_condition(point))
     return ShownPoint(**fields, missing_archives=missing)
 
 
@@ -147,12 +144,12 @@ def describe_state(point: Point) -> str:
     return ", ".join(["complete", *notes])
 
 
-def _list_entry(point: Point, config: Config) -> ListedPoint:
+def _list_entry(point: Point) -> ListedPoint:
     intact = point.complete_sources
     has_verified_source = bool(point.verification_times())
 
     return ListedPoint(
-        **dict(_condition(point, config)),
+        **dict(_condition(point)),
         id=point.id,
         cluster=point.summary.cluster,
         created=point.created,
@@ -167,7 +164,7 @@ def _list_entry(point: Point, config: Config) -> ListedPoint:
     )
 
 
-def _condition(point: Point, config: Config) -> PointCondition:
+def _condition(point: Point) -> PointCondition:
     verified = point.verified
     return PointCondition(
         complete=point.complete,
@@ -176,12 +173,5 @@ def _condition(point: Point, config: Config) -> PointCondition:
         missing=point.missing_sources,
         removed=point.pruned_sources,
         incomplete_in=point.incomplete_in,
-        expires=_first_expiry(point, config),
+        expires=retention.manual_expiry(point),
     )
-
-
-def _first_expiry(point: Point, config: Config) -> datetime | None:
-    expiries = [
-        retention.manual_expiry(point, rules) for vault, rules in config.retention.items() if vault in point.vaults
-    ]
-    return min((expiry for expiry in expiries if expiry is not None), default=None)

@@ -59,9 +59,6 @@ def _program_settings(config: Config) -> Iterator[tuple[str, object]]:
         if vault.remote_path and not _USUAL_BORG_PROGRAM.fullmatch(vault.remote_path):
             yield f"vaults.{name}.remote_path", vault.remote_path
 
-    if config.verify.bin_dirs:
-        yield "verify.bin_dirs", [str(path) for path in config.verify.bin_dirs]
-
     programs = config.postgresql.model_dump(mode="json", include={"bin_dirs", "scratch_image"}, exclude_defaults=True)
     for key, value in programs.items():
         yield f"postgresql.{key}", value

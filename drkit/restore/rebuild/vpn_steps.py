@@ -7,7 +7,6 @@ Tailscale network, where its nodes would compete for the routes of the live clus
 from __future__ import annotations
 
 import json
-from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +14,6 @@ from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed
-from drkit.config import secrets
 from drkit.restore.rebuild import install_k3s
 from drkit.restore.rebuild.install_k3s import run_script
 from drkit.restore.rebuild.node_setups import JoinedTailnet, NodeSetups, WriteNodeFiles
@@ -139,19 +137,12 @@ class JoinTailnet(Step):
             return
 
         logins = _logins(context)
-        if not logins:
-            return
-
-        api_token = _fetch_api_token(context)
-        machines_per_key = Counter(login.key for login in logins.values())
         one_machine_per_login = {(login.key, login.tags): machine for machine, login in logins.items()}
-        now = SystemClock().now()
 
         warnings = []
         for machine in one_machine_per_login.values():
-            login = logins[machine]
             try:
-                problem = tailscale.find_key_problem(login, api_token, machines=machines_per_key[login.key], now=now)
+                problem = tailscale.find_key_problem(logins[machine])
             except tailscale.KeyNotChecked as error:
                 warnings.append(f"the Tailscale key of {machine} cannot be checked in advance: {error.message}")
             else:
@@ -193,14 +184,6 @@ def _logins(context: RestoreContext) -> dict[str, TailscaleLogin]:
 
     new_key = setups.tailscale_key()
     return {name: replace(login, key=new_key or login.key) for name, login in logins.items()}
-
-
-def _fetch_api_token(context: RestoreContext) -> str:
-    secret = context.target.tailscale.api_token
-    if not secret:
-        return ""
-
-    return secrets.fetch(secret, f"targets.{context.plan.target}.tailscale.api_token")
 
 
 def _key_hint(context: RestoreContext) -> str:

@@ -90,7 +90,7 @@ def _rehearsal_config(production: Config, history: RestoreHistory, directory: Pa
 
     settings = {
         "cluster": cluster,
-        "drills": DrillsConfig(cooldown=production.drills.cooldown, database=production.drills.database),
+        "drills": DrillsConfig(database=production.drills.database),
         "health": [],
         "databases": [entry for entry in production.databases if isinstance(entry, CnpgDatabase)],
         "command_sources": [entry for entry in production.command_sources if entry.preset],

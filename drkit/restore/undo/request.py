@@ -35,9 +35,9 @@ def as_table_request(request: RestoreRequest, table: ResolvedSelector) -> Restor
 
 def as_live_request(request: RestoreRequest) -> RestoreRequest:
     """Return a resolved request with the live cluster as its target, or raise ``UsageError`` if no undo can do it."""
-    if request.where or request.target not in {"", LIVE_TARGET}:
+    if request.where:
         raise UsageError(
-            "--where and --to need one table and its new name",
+            "--where needs one table and its new name",
             "such as: drkit undo database/shop:public.orders --as orders_old",
         )
 

@@ -17,11 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from drkit.common import process
-from drkit.common.progress import Log
-from drkit.service.schedule.metrics_publisher import MetricsPublisher
+from drkit.common.progress import Log, LogLevel
+from drkit.service.monitor.job_events import JobOutcome
+from drkit.service.schedule.job_process import run_job_process
 
 PORT = 9090
 _MAX_AGE_SECONDS = 600.0
+_COLLECT_SECONDS = 180.0
+"""Longer than the timeout of an unreachable vault."""
 _REQUEST_SECONDS = 10.0
 _PROMETHEUS_TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -61,8 +64,9 @@ class _MetricsCache:
 
     def __init__(self, config_file: Path, stopping: threading.Event, log: Log) -> None:
         self._file = Path(tempfile.gettempdir()) / "drkit.prom"
-        command = (*process.DRKIT_ARGV, "metrics", "--textfile", str(self._file), "--config", str(config_file))
-        self._publisher = MetricsPublisher(command, stopping, log)
+        self._command = (*process.DRKIT_ARGV, "metrics", "--textfile", str(self._file), "--config", str(config_file))
+        self._stopping = stopping
+        self._log = log
 
         self._lock = threading.Lock()
         self._next_refresh = 0.0  # on the monotonic clock
@@ -72,6 +76,11 @@ class _MetricsCache:
         with self._lock:
             if time.monotonic() >= self._next_refresh:
                 self._next_refresh = time.monotonic() + _MAX_AGE_SECONDS
-                threading.Thread(target=self._publisher.publish, daemon=True).start()
+                threading.Thread(target=self._collect, daemon=True).start()
 
         return self._file.read_bytes() if self._file.exists() else b""
+
+    def _collect(self) -> None:
+        result = run_job_process(self._command, _COLLECT_SECONDS, self._stopping, on_line=lambda _: None)
+        if result.outcome not in {JobOutcome.DONE, JobOutcome.INTERRUPTED}:
+            self._log.emit(LogLevel.WARNING, f"cannot collect the metrics: {result.last_message or result.outcome}")

@@ -52,7 +52,7 @@ def run_service_pod(file: Path, log: Log) -> None:
 
 def _serve(config: Config, file: Path, log: Log) -> None:
     reporter = JsonReporter(log)
-    context = create_context(config, file, log)
+    context = create_context(config, log)
 
     jobs = configured_jobs(config, file)
     context.store.forget_unscheduled(config, jobs)

@@ -46,10 +46,10 @@ def write_textfile(status: ClusterStatus, path: Path) -> None:
     """Atomically write a world-readable file for node_exporter's textfile collector.
 
     Raises:
-        UsageError: the path is unsuitable; see ``check_textfile_path``.
+        UsageError: the path is unsuitable; see ``_check_textfile_path``.
         DeliveryFailed: the file cannot be written.
     """
-    check_textfile_path(path)
+    _check_textfile_path(path)
 
     try:
         state.write_durably(path, render_metrics(status), mode=0o644)
@@ -60,7 +60,7 @@ def write_textfile(status: ClusterStatus, path: Path) -> None:
         ) from error
 
 
-def check_textfile_path(path: Path) -> None:
+def _check_textfile_path(path: Path) -> None:
     """Check that node_exporter's textfile collector would read a file at this path.
 
     Raises:

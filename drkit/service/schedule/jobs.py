@@ -46,6 +46,8 @@ CLUSTER_RESOURCE = "the cluster itself"
 CRONJOB_KINDS = (BACKUP, COPY, VERIFY, VERIFY_DEEP, PRUNE, DRILLS, REHEARSAL)
 """The kinds of jobs for which the Helm chart has a CronJob."""
 
+_HARDEN_CRON = "*/15 * * * *"
+
 UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
 
 _WAL_LAG_CRON = "*/10 * * * *"
@@ -226,8 +228,8 @@ def _cluster_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     """Yield the jobs that change the cluster, or disrupt it."""
     schedule = config.schedule
 
-    if schedule.harden is not None and (config.patches or config.failover):
-        yield _make_job(config, HARDEN, schedule.harden, _command(file, "harden"), uses=[CLUSTER_RESOURCE])
+    if config.patches or config.failover:
+        yield _make_job(config, HARDEN, _HARDEN_CRON, _command(file, "harden"), uses=[CLUSTER_RESOURCE])
 
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
         # This job must not delete objects from the cluster while a drill measures it.
@@ -253,7 +255,7 @@ def _rehearsal_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     if config.wal_databases:
-        # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
+        # Running this check as a job sends notifications about a growing lag.
         yield _make_job(config, WAL_LAG, _WAL_LAG_CRON, _command(file, "schedule", "wal-lag"), uses=[WAL])
 
     # Hetzner retires types and images of servers within three months.

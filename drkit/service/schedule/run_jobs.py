@@ -23,7 +23,6 @@ from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
 from drkit.config.loader import read_config_text
 from drkit.config.model import Config
-from drkit.service.monitor.job_events import JobListener
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.archiver_process import supervise_wal_archiver
 from drkit.service.schedule.console_supervisor import supervise_console
@@ -33,7 +32,6 @@ from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.job_records import FinishedRun, JobStore
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import UNSCHEDULED_WARNING, ScheduledJob, require_job, require_jobs
-from drkit.service.schedule.metrics_publisher import MetricsPublisher, metrics_arguments
 from drkit.sources.kinds import release_unused
 from drkit.vault.site import open_site, read_own_config
 
@@ -95,7 +93,7 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
 
 
 def run_job_once(config_file: Path | None, name: str, log: Log) -> FinishedRun:
-    """Run one job now, with its record, notifications and metrics.
+    """Run one job now, with its record and notifications.
 
     Raises:
         UsageError: no such job is scheduled.
@@ -103,7 +101,7 @@ def run_job_once(config_file: Path | None, name: str, log: Log) -> FinishedRun:
     """
     config, file = read_own_config(config_file)
     job = require_job(config, file, name)
-    context = create_context(config, file.resolve(), log)
+    context = create_context(config, log)
 
     return run_until_signal(JobRunner(job, context), retry_seconds=0)
 
@@ -121,16 +119,13 @@ def run_until_signal(runner: JobRunner, retry_seconds: float) -> FinishedRun:
             return future.result()
 
 
-def create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
-    """Return a context whose jobs send notifications and publish metrics."""
+def create_context(config: Config, log: Log) -> SchedulerContext:
+    """Return a context whose jobs send notifications."""
     cluster = config.cluster.name
     clock = SystemClock()
     stopping = threading.Event()
 
     notifier = Notifier(config, clock, JsonReporter(log))
-    listeners: list[JobListener] = [notifier]
-    if arguments := metrics_arguments(config, file):
-        listeners.append(MetricsPublisher((*process.DRKIT_ARGV, *arguments), stopping, log))
 
     return SchedulerContext(
         cluster=cluster,
@@ -139,7 +134,7 @@ def create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
         clock=clock,
         log=log,
         stopping=stopping,
-        listeners=listeners,
+        listeners=(notifier,),
         start_listeners=(notifier.started,),
     )
 
@@ -150,7 +145,7 @@ def _load_schedule(config_file: Path | None, log: Log) -> _Schedule:
     config, _ = read_own_config(file)
 
     jobs = require_jobs(config, file)
-    context = create_context(config, file, log)
+    context = create_context(config, log)
     return _Schedule(file, text, config, jobs, context, Daemon(jobs, context))
 
 

@@ -59,7 +59,7 @@ def generate_unit(config: Config, file: Path) -> str:
 def writable_paths(config: Config) -> tuple[Path, ...]:
     """Return the local directories that jobs write to, other than state and cache."""
     paths = [Path(vault.url) for vault in config.vaults.values() if not vault.is_remote]
-    for path in (config.signing_key.file, config.staging, config.metrics.textfile):
+    for path in (config.signing_key.file, config.staging):
         if path is not None:
             paths.append(path)
 

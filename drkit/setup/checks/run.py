@@ -140,7 +140,6 @@ def _other_checks(config: Config, file: Path) -> list[CheckSpec]:
         *hetzner.target_checks(config),
         *service.drill_checks(config, file),
         *service.health_checks(config),
-        *service.metrics_checks(config),
     ]
 
 

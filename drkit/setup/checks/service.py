@@ -1,4 +1,4 @@
-"""``drkit check`` for supporting services: metrics, health URLs and the watchdog of drills.
+"""``drkit check`` for supporting services: health URLs and the watchdog of drills.
 
 A check fails by raising an error. Otherwise it returns a finding, or just the message of its success.
 A *disposable* cluster is one that exists only for practice. The provider plugin in ``drills.provider`` declares that.
@@ -6,7 +6,6 @@ A *disposable* cluster is one that exists only for practice. The provider plugin
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -23,27 +22,11 @@ from drkit.common.findings import Finding
 from drkit.config.health_section import HealthUrl
 from drkit.config.model import Config
 from drkit.config.sections import LOCAL_WATCHDOG
-from drkit.service.monitor import prometheus
 from drkit.setup.discover import probe_url
 from drkit.target.providers.hetzner.project import cloud_endpoint
 from drkit.target.providers.plugins import is_disposable
 
 _HEALTH_HINT = "check the application, or correct the URL under health in drkit.yaml"
-
-
-def metrics_checks(config: Config) -> list[CheckSpec]:
-    """Return a check of the file for metrics, if there is one. It only warns, because jobs run without metrics."""
-    if config.metrics.textfile is None:
-        return []
-    return [CheckSpec("metrics.textfile", partial(_check_textfile, config.metrics.textfile), warn_only=True)]
-
-
-def _check_textfile(path: Path) -> Finding:
-    prometheus.check_textfile_path(path)
-
-    if not os.access(path.parent, os.W_OK):
-        return warning(f"{path.parent} is not writable", "give this user write access")
-    return passed(f"{path} is writable")
 
 
 def health_checks(config: Config) -> list[CheckSpec]:

@@ -28,7 +28,7 @@ from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import read_dump
 from drkit.sources.commands.output import public_command_output
 from drkit.sources.commands.presets import find_preset
-from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchPrograms, find_programs, program_directories
+from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchPrograms, find_programs
 from drkit.sources.commands.script_report import ScriptReport, compare_counts
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.vault.points.archive_reader import stream_archive
@@ -57,7 +57,7 @@ def verify_command_dump(call: VerifyCall) -> list[Finding]:
             " then list it under verify.skip_restore in drkit.yaml",
         )
 
-    programs = find_programs(details, program_directories(call.config), call.reporter)
+    programs = find_programs(details, call.reporter)
     parent = scratch_space.find_scratch_directory(call.config.staging, programs.user)
 
     with scratch_space.scratch_workspace(parent) as root:
@@ -153,7 +153,7 @@ class _ScratchLoad:
 
         return DrkitError(
             f"the scratch {self._details.server} did not start: {public_command_output(process.tail(log))}",
-            "check that it runs on this machine, or name another installation in verify.bin_dirs",
+            "check that it runs on this machine, or put another installation first on the PATH",
         )
 
     def _move_socket(self) -> None:
@@ -190,7 +190,8 @@ class _ScratchLoad:
         expected = f"{self._details.server} {self._details.series}"
         if not actual.startswith(f"{expected}."):
             raise PreflightFailed(
-                f"the scratch server is {actual} instead of {expected}", "install that, and add it to verify.bin_dirs"
+                f"the scratch server is {actual} instead of {expected}",
+                "install that, and add its directory to the PATH",
             )
 
     def _count(self) -> Mapping[str, int]:

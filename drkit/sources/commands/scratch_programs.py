@@ -29,7 +29,6 @@ from drkit.common.progress import Reporter
 from drkit.common.sandbox import docker_client
 from drkit.common.sandbox.command import Sandbox, find_sandbox
 from drkit.common.sandbox.scratch_space import ROOM_HINT, can_enter
-from drkit.config.model import Config
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.presets import SERVERS
 from drkit.sources.downloads.catalog import server_download
@@ -161,19 +160,14 @@ class ImagePrograms:
 ScratchPrograms = InstalledPrograms | ImagePrograms
 
 
-def program_directories(config: Config) -> list[Path]:
-    """Return the configured directories with database servers and their clients."""
-    return list(config.verify.bin_dirs)
-
-
-def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: Reporter) -> ScratchPrograms:
+def find_programs(details: CommandDetails, reporter: Reporter) -> ScratchPrograms:
     """Return programs of the source's release series. This may pull an image or download packages.
 
     Raises:
         PreflightFailed: there are none. The hint says how to get them.
     """
     try:
-        return _find_installed_or_image(details, bin_dirs, reporter)
+        return _find_installed_or_image(details, reporter)
     except PreflightFailed:
         sandbox = find_sandbox()
         bin_dir = ensure_download(server_download(details.server, details.series))
@@ -183,21 +177,19 @@ def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: R
     return InstalledPrograms([bin_dir.parent], sandbox)
 
 
-def require_programs(details: CommandDetails, bin_dirs: Sequence[Path]) -> None:
+def require_programs(details: CommandDetails) -> None:
     """Raise what ``find_programs`` would, as far as that is known without pulling or downloading anything."""
     try:
-        _find_installed_or_image(details, bin_dirs, reporter=None)
+        _find_installed_or_image(details, reporter=None)
     except PreflightFailed:
         find_sandbox()
         if not may_download(server_download(details.server, details.series)):
             raise
 
 
-def _find_installed_or_image(
-    details: CommandDetails, bin_dirs: Sequence[Path], reporter: Reporter | None
-) -> ScratchPrograms:
+def _find_installed_or_image(details: CommandDetails, reporter: Reporter | None) -> ScratchPrograms:
     try:
-        return InstalledPrograms(_find_installations(details, bin_dirs), find_sandbox())
+        return InstalledPrograms(_find_installations(details), find_sandbox())
     except PreflightFailed as missing:
         if not docker_client.IMAGE_REFERENCE.fullmatch(details.image) or not docker_client.engine_version():
             raise
@@ -212,14 +204,10 @@ def _find_installed_or_image(
     return ImagePrograms(details.image)
 
 
-def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> list[Path]:
+def _find_installations(details: CommandDetails) -> list[Path]:
     """Return the prefixes of all programs that the dump needs, or raise ``PreflightFailed``."""
     search_path = (*os.get_exec_path(), *_SYSTEM_DIRECTORIES)
-    directories = [
-        *bin_dirs,
-        *(Path(entry) for entry in search_path if entry.startswith("/")),
-        *downloaded_bin_dirs(),
-    ]
+    directories = [*(Path(entry) for entry in search_path if entry.startswith("/")), *downloaded_bin_dirs()]
     directories += [directory.parent / "sbin" for directory in directories]
 
     return _find_server_and_clients(details, directories)
@@ -251,7 +239,7 @@ def _find_server_and_clients(details: CommandDetails, directories: Sequence[Path
 
 def _installation_hint(details: CommandDetails) -> str:
     hint = (
-        "install that version, and add its directory to verify.bin_dirs in drkit.yaml;"
+        "install that version, and add its directory to the PATH;"
         " or start a Docker engine that can pull the source's image"
     )
     return with_download_hint(server_download(details.server, details.series), hint)

@@ -19,7 +19,7 @@ from drkit.config.model import Config
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
 from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS
-from drkit.sources.commands.scratch_programs import program_directories, require_programs
+from drkit.sources.commands.scratch_programs import require_programs
 from drkit.sources.commands.workload_pod import DumpSummary, find_workload_pod, services_of
 from drkit.sources.interfaces.source import SourceStream
 
@@ -108,7 +108,7 @@ def check_command(entry: CommandSourceConfig, api: KubeClient, config: Config) -
 
     if entry.preset and not config.verify.skips_restore(entry.source):
         try:
-            require_programs(pod.describe(), program_directories(config))
+            require_programs(pod.describe())
         except PreflightFailed as error:
             return warning(f"{place}; verify --deep cannot restore its dump: {error.message}", error.hint)
 

@@ -231,7 +231,7 @@ class PointContents(Value):
     manual: bool = False
     """The user has run ``drkit backup``. Neither a schedule nor another command has made the point."""
     keep_until: Timestamp | None = None
-    """The end of the time that the user gave with ``--keep``. It replaces the vaults' ``keep.manual``."""
+    """The end of the time that the user gave with ``--keep``. It replaces the default of 14 days."""
     note: str = ""
     """The user's own words about the point."""
     configuration: int = 0

@@ -25,6 +25,7 @@ from drkit.vault.points.descriptor import Shrinkage
 from drkit.vault.points.model import Point, regular_points, superseded_points
 
 KEEP_REMOVED_SOURCES = timedelta(days=180)
+_KEEP_MANUAL = timedelta(days=14)
 _KEEP_BEFORE_UNDO = timedelta(days=14)
 _KEEP_REPLACED_CLUSTER = timedelta(days=30)
 _MAX_PARTIAL_BACKUPS = 5
@@ -77,7 +78,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     backups = regular_points(points)
 
     main_reasons = _merge_first_reasons(
-        _made_by_hand(backups, rules, vault),
+        _made_by_hand(backups, vault),
         _kept_by_rules(backups, rules, vault),
         _newest_complete(backups, vault),
         _newest_verified(backups, vault),
@@ -101,7 +102,7 @@ def kept_by_age(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> 
     return _recent(backups, rules, vault) | _made_by_hand(backups, rules, vault)
 
 
-def manual_expiry(point: Point, rules: RetentionPolicy) -> datetime | None:
+def manual_expiry(point: Point) -> datetime | None:
     """Return the time until which a point is kept because it was made by hand, or None for any other point."""
     if not point.summary.manual:
         return None
@@ -109,7 +110,7 @@ def manual_expiry(point: Point, rules: RetentionPolicy) -> datetime | None:
         return point.summary.keep_until
 
     # A point may have any date, but the sum must not overflow.
-    return point.created + min(timedelta(seconds=rules.manual), _END_OF_TIME - point.created)
+    return point.created + min(_KEEP_MANUAL, _END_OF_TIME - point.created)
 
 
 def _recent(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
@@ -121,10 +122,10 @@ def _recent(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reas
     return dict.fromkeys(recent, f"within {format_age(rules.within)}")
 
 
-def _made_by_hand(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
+def _made_by_hand(points: Sequence[Point], vault: str) -> Reasons:
     reasons: Reasons = {}
     for point, newest in _with_newest_time(points, vault):
-        expiry = manual_expiry(point, rules)
+        expiry = manual_expiry(point)
         if expiry is None or expiry <= max(newest, point.created):
             continue
 

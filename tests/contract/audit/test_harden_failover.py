@@ -52,7 +52,7 @@ cluster: {name: shop, kubeconfig: %s}
 vaults: {cluster: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
 health:
 - url: http://localhost/
-drills: {provider: hetzner, token: {env: HCLOUD_TOKEN}, cooldown: 0}
+drills: {provider: hetzner, token: {env: HCLOUD_TOKEN}}
 patches:
 # The user's own.
 - apiVersion: apps/v1
@@ -61,6 +61,12 @@ patches:
   spec: {revisionHistoryLimit: 3}
   take_over: true
 """
+
+
+@pytest.fixture(autouse=True)
+def no_cooldown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.availability.drill.run_suite.COOLDOWN_SECONDS", 0)
+    monkeypatch.setattr("drkit.availability.audit.failover.drills.COOLDOWN_SECONDS", 0)
 
 
 @dataclass

@@ -68,7 +68,6 @@ def test_each_pod_has_the_keys_and_the_job_of_the_users_configuration(installati
         assert describe_job(config) == describe_job(original)
         assert config.retention == original.retention
         assert config.all_patches == original.all_patches
-        assert config.metrics.textfile is None
         assert config.staging != original.staging
 
 

@@ -39,7 +39,7 @@ from tests.support.kube.kubeconfigs import kubeconfig
 from tools import chart
 
 HELMS = pytest.mark.parametrize("version", [HELM_VERSION, pytest.param(HELM_3, marks=pytest.mark.slow)])
-_JOBS = ("copies", "prune", "verify", "verify_deep", "harden", "reap", "drills")
+_JOBS = ("copies", "prune", "verify", "verify_deep", "reap", "drills")
 _SECTIONS = ("copies", "databases", "volumes", "patches", "failover", "health", "targets")
 VARIANTS: dict[str, Values] = {
     "defaults": REQUIRED,
@@ -55,7 +55,6 @@ VARIANTS: dict[str, Values] = {
         "schedule": dict.fromkeys((*_JOBS, "rehearsal")),
         "rehearsal": {"budget": None},
         "drills": {"watchdog": None},
-        "metrics": {"textfile": None},
         "kubernetes": {"namespace": "drkit", "storage_class": None},
     },
 }

@@ -29,12 +29,12 @@ def kube() -> Iterator[MemoryApi]:
 
 
 @pytest.fixture
-def config(tmp_path: Path, kube: MemoryApi) -> Path:
-    """Write a configuration whose cooldown would time out the test if drkit waited for it."""
+def config(tmp_path: Path, kube: MemoryApi, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Write a configuration. The cooldown would time out the test if drkit waited for it."""
+    monkeypatch.setattr("drkit.availability.drill.run_suite.COOLDOWN_SECONDS", 3600)
     path = tmp_path / "drkit.yaml"
     path.write_text(
         f"cluster: {{name: of-the-test, kubeconfig: {kubeconfig(tmp_path, kube.url)}}}\n"
-        "drills: {cooldown: 1h}\n"
         f"vaults: {{cluster: {{url: {tmp_path / 'vault'}, passphrase: {{file: {tmp_path / 'passphrase'}}}}}}}\n"
     )
     return path

@@ -58,7 +58,7 @@ class AppendOnlySite:
 
     def backup(self) -> str:
         """Run a backup and return the id of its recovery point."""
-        return str(self.site.run("backup", "--json").json()["point"]["id"])
+        return str(self.site.run("backup", "--scheduled", "--json").json()["point"]["id"])
 
     def segment_files(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in (self.repository / "data").rglob("*") if path.is_file()}

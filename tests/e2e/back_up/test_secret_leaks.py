@@ -247,7 +247,7 @@ def test_no_secret_leaks_to_output_files_notifications_or_processes(
 def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     detector.run("schedule", "once", "backup/databases")
     _seal_server_files(owner, monkeypatch)
-    detector.run("backup", "databases", "--json")
+    detector.run("backup", "databases", "--scheduled", "--json")
     for value in ("a value of a Secret", "its next value"):
         owner.set_application_secret(owner.secrets[value])
         detector.run("backup", "manifests")

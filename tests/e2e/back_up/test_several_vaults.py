@@ -93,9 +93,9 @@ def test_archive_missing_from_one_vault_is_read_from_the_other(two_vault_site: t
 @pytest.mark.hours
 def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], small_database: str) -> None:
     site, _ = two_vault_site
-    site.run("backup")
+    site.run("backup", "--scheduled")
     shutil.move(site.path / "offsite", site.path / "away")
-    site.run("backup", expect=3)
+    site.run("backup", "--scheduled", expect=3)
     shutil.move(site.path / "away", site.path / "offsite")
     newest, first = (point["id"] for point in site.points())
     site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}", other_vaults={"offsite": "offsite"})

@@ -351,10 +351,10 @@ datetime.datetime = Shifted
 @pytest.mark.hours
 def test_prune_uses_the_reserved_space(site: Site, small_database: str) -> None:
     site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}")
-    site.run("backup")
-    newest = site.run("backup", "--json").json()["id"]
+    site.run("backup", "--scheduled")
+    newest = site.run("backup", "--scheduled", "--json").json()["id"]
     site.run("verify", "latest")
     site.borg("config", str(site.path / "vault"), "additional_free_space", "1000T")
-    assert "is full" in site.run("backup", expect=3).err
+    assert "is full" in site.run("backup", "--scheduled", expect=3).err
     site.run("prune")
     assert [point["id"] for point in site.points()] == [newest]

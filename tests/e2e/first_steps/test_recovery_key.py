@@ -397,7 +397,7 @@ def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_dat
 def test_commands_reach_the_blank_machine(
     site: Site, small_database: str, absent_database: Callable[..., str], new_machine: NewMachine
 ) -> None:
-    programs = "verify: {bin_dirs: [/opt/programs]}"
+    programs = "postgresql: {bin_dirs: [/opt/programs]}"
     targets = {"shop": absent_database()}
     site.write({"shop": small_database}, targets=targets, extra_yaml=programs)
     site.run("backup")

@@ -225,7 +225,7 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
         )
 
     now = this_minute(world)
-    drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
+    drills = {"allow": list(DRILLS), "watchdog": "server-1"}
     drills["address"] = world.lab["load_balancer"]["address"]
     changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
     changes |= {("drills", key): value for key, value in drills.items()}

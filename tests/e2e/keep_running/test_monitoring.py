@@ -19,11 +19,8 @@ from drkit_lab.image_build import ensure_base
 from drkit_lab.k3s import standin_build
 from drkit_lab.k3s.standin_build import GoModule
 from tests.support import ROOT
-from tests.support.monitor.metrics import parse_metrics, sample_status
+from tests.support.monitor.metrics import sample_status
 from tests.support.prometheus import query_api, run_prometheus
-from tests.support.schedule.scheduler_harness import NIGHTLY
-from tests.support.schedule.schedulers import BACKUP, running_scheduler, simulate_downtime, stop_scheduler
-from tests.support.site import Site
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -37,22 +34,6 @@ SCHEMA = GoModule(
 )
 ALL_CLUSTERS = ".*"
 """The value of the dashboard's variable when all clusters are selected."""
-
-
-def test_scheduler_publishes_metrics_after_each_job(site: Site, small_database: str) -> None:
-    site.write({"first": small_database}, vault=NIGHTLY, extra_yaml="metrics: {textfile: drkit.prom}")
-    simulate_downtime(site)
-    file = site.path / "drkit.prom"
-    with running_scheduler(site) as child:
-        until(file.exists)
-        logs = stop_scheduler(child)
-
-    assert not [line for line in logs if "metrics" in line["message"]]
-    succeeded = ("drkit_job_last_success_timestamp_seconds", (("job_name", BACKUP), ("kind", "backup")))
-    assert parse_metrics(file.read_text(), cluster="shop")[succeeded] > 0
-
-    checks = {check["subject"]: check for check in site.run("check", "--json").json()["checks"]}
-    assert checks["metrics.textfile"]["severity"] == "ok"
 
 
 def test_every_dashboard_query_returns_data(tmp_path: Path) -> None:

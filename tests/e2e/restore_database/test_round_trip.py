@@ -179,10 +179,10 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(
 
 def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, small_database: str) -> None:
     site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}")
-    site.run("backup")
+    site.run("backup", "--scheduled")
     site.run("verify", "latest")
-    site.run("backup")
-    site.run("backup")
+    site.run("backup", "--scheduled")
+    site.run("backup", "--scheduled")
     ids = [point["id"] for point in site.points()]
     planned = site.run("prune", "--plan", "--json").json()["vaults"]["databases"]
     assert planned["removed"] == [ids[1]]

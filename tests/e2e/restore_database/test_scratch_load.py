@@ -166,12 +166,12 @@ def test_only_a_damaged_snapshot_is_blamed(pod: CommandPod, monkeypatch: pytest.
     assert f"set {CONSENT_VARIABLE}=1" in missing.value.hint
 
 
-def test_dump_that_hangs_is_stopped(pod: CommandPod, lab_directory: Path) -> None:
+def test_dump_that_hangs_is_stopped(pod: CommandPod, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     entry = pod.edit_dump(back_up_one_record(pod, "mariadb"), {b"-- end": b"DO SLEEP(600);\n-- end"})
     (staging := lab_directory / "hanging").mkdir()
-    settings = {"staging": staging, "verify": {"bin_dirs": pod.env["PATH"].split(":")[:1]}}
+    monkeypatch.setenv("PATH", pod.search_path)
     (finding,) = try_restore(
-        lambda: (Finding(message=text) for text in verify_source(pod.vault, entry, **settings).problems), 4
+        lambda: (Finding(message=text) for text in verify_source(pod.vault, entry, staging=staging).problems), 4
     )
     assert (finding.exit_code, finding.message) == (16, "no progress for 4 s")
     until(lambda: not list(staging.iterdir()))

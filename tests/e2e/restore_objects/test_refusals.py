@@ -20,11 +20,10 @@ def test_commands(site: Site, database: Callable[..., str], absent_database: Cal
     assert "VALIDATE CONSTRAINT invoice_customer_fkey" in partial.out
     assert "rows of public.odd" in partial.out
     table = ("undo", "database/shop:public.invoice")
-    for option in (("--where", "customer = 7"), ("--to", "spare")):
-        assert "need one table" in site.run("undo", "database/shop", *option, "--confirm", "shop", expect=2).err
+    assert "needs one table" in site.run("undo", "database/shop", "--where", "true", "--confirm", "shop", expect=2).err
     site.run(*table, expect=2)
     assert site.run(*table, "--as", "back", "--where", "customer = 7", "--json").json()["rows"] == 10
-    assert "restored 1000 rows" in site.run(*table, "--as", "back", "--to", "spare").out
+    assert "restored 1000 rows" in site.run(*table, "--as", "all_rows").out
 
 
 def test_partial_restore_is_not_called_verified(site: Site, database: Callable[..., str]) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -47,10 +46,6 @@ patches:
   spec:
     template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}
 """
-HARDEN_EVERY_MINUTE = """
-schedule: {harden: "* * * * *", prune: null, verify: null, verify_deep: null, reap: null}
-"""
-"""``reap`` would keep the cluster to itself while it waits for Hetzner's API, which does not run in these tests."""
 EMPTY_PATCH = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}\n"
 
 
@@ -116,17 +111,11 @@ class Hardener:
         verdict: dict[str, Any] = json.loads(result.stdout)["verdicts"][0]
         return result.returncode, verdict
 
-    @contextmanager
-    def scheduler(self) -> Iterator[None]:
-        """Run the scheduler with this configuration."""
-        argv = [DRKIT, "schedule", "run", "--config", str(self.file)]
-        child = subprocess.Popen(argv, env=self._user.env(), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        try:
-            yield
-        finally:
-            child.terminate()
-            _, stderr = child.communicate(timeout=60)
-        assert child.returncode == 0, stderr
+    def run_job(self) -> None:
+        """Run the scheduler's job with this configuration."""
+        argv = [DRKIT, "schedule", "once", "harden", "--config", str(self.file)]
+        result = subprocess.run(argv, env=self._user.env(), capture_output=True, text=True, timeout=300, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
 
 
 def assert_ok(result: CommandResult) -> CommandResult:
@@ -165,9 +154,8 @@ def test_patch_reverted_by_an_upgrade_is_detected_and_reapplied(hardener: Harden
     assert [field["path"].rpartition(".")[2] for field in planned["change"]["fields"]] == ["periodSeconds"]
     assert hardener.period() == PACKAGED_PERIOD
 
-    hardener.declare(PATCH + HARDEN_EVERY_MINUTE)
-    with hardener.scheduler():
-        until(lambda: hardener.period() == DECLARED_PERIOD, 180, every=1)
+    hardener.run_job()
+    assert hardener.period() == DECLARED_PERIOD
     assert hardener.run("--plan")[0] == 0
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
@@ -113,13 +114,16 @@ class CommandPod:
             self.vault.store("edited", stream, file_name=entry.path)
         return entry.replace(archive="edited", size=len(dump), sha256=hashlib.sha256(dump).hexdigest())
 
+    @property
+    def search_path(self) -> str:
+        """This machine's PATH, after the directory with the pod's programs."""
+        programs, _, _ = self.env["PATH"].partition(":")
+        return f"{programs}:{os.environ['PATH']}"
+
     def verify(self, entry: SourceEntry) -> ContentReport:
         """Load a dump into a scratch server that has the pod's programs."""
-        return verify_source(
-            self.vault,
-            entry,
-            verify={"bin_dirs": self.env["PATH"].split(":")[:1] if entry.details.get("server") else []},
-        )
+        with mock.patch.dict(os.environ, PATH=self.search_path):
+            return verify_source(self.vault, entry)
 
     def restore(
         self,

@@ -75,21 +75,20 @@ def test_documented_example_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 def test_drill_settings_and_defaults_are_loaded(tmp_path: Path) -> None:
     drills = loader.load_config(_write(tmp_path, MINIMAL)).drills
-    assert (drills.allow, drills.hours, drills.cooldown) == ([], None, 60)
+    assert (drills.allow, drills.hours) == ([], None)
 
     text = """\
 drills:
   allow: [worker-down]
   watchdog: k3s-w2
   hours: 01:00-05:00 UTC
-  cooldown: 2m
   provider: hetzner
   token: {file: hcloud}
   address: 192.0.2.40
   database: postgres/main-db
 """
     drills = loader.load_config(_write(tmp_path, MINIMAL + text)).drills
-    assert (drills.hours, drills.cooldown) == (DailyWindow(60, 300), 120)
+    assert drills.hours == DailyWindow(60, 300)
     assert drills.token is not None
     assert drills.token.file == tmp_path / "hcloud"
 
@@ -139,7 +138,7 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
             "4:3: drills.hours",
             "Europe/Nowhere is not known",
         ),
-        (MINIMAL + "drills:\n  cooldown: a day\n", "4:3: drills.cooldown", "26h"),
+        (MINIMAL + "rehearsal:\n  timeout: a day\n", "4:3: rehearsal.timeout", "26h"),
         (MINIMAL + "drills:\n  provider: hetzner\n", "3:1: drills", "and its token"),
         (MINIMAL + "drills:\n  token: {env: X}\n", "3:1: drills", "provider: hetzner"),
         (MINIMAL + "drills:\n  database: main-db\n", "4:3: drills.database", "expected"),

@@ -22,7 +22,7 @@ from drkit.availability.audit.failover.rollout import read_problems, wait_until_
 from drkit.availability.drill.baseline import recent_verdicts
 from drkit.availability.drill.report.suite import NIGHTLY, SKIPPED, SuiteResult
 from drkit.availability.drill.report.verdict_text import impact_lines
-from drkit.availability.drill.run_suite import DrillRequest, run_scenarios
+from drkit.availability.drill.run_suite import COOLDOWN_SECONDS, DrillRequest, run_scenarios
 from drkit.availability.drill.scenario_files import ScenarioFile, find_scenario, load_scenarios
 from drkit.availability.drill.scenario_model import NodeSelector, Scenario, StallOptions
 from drkit.availability.drill.target_cluster import DrillCluster
@@ -151,7 +151,7 @@ class FailoverDrills:
 
         # If the cluster does not recover, the checks before the next drill or change name the problem.
         with self.reporter.task("cooling down"), suppress(SourceFailed):
-            process.pause(self.cluster.config.drills.cooldown)
+            process.pause(COOLDOWN_SECONDS)
             wait_until_healthy(self.cluster, self._problems_before)
 
         self._problems_before = None

@@ -16,15 +16,13 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import timedelta
 from http import HTTPStatus
 from ipaddress import ip_network
-from typing import Any
 
 import urllib3
 
 from drkit.cluster import k3s
-from drkit.cluster.kube import fields
 from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.redaction import register_secret
@@ -38,7 +36,7 @@ SETTINGS = ("vpn-auth", "vpn-auth-file")
 MAX_KEY_AGE = timedelta(days=90)
 """The longest lifetime of an auth key. The secret of an OAuth client does not expire."""
 
-_AUTH_KEY = re.compile(r"tskey-auth-(?P<id>[A-Za-z0-9]+)-.+")
+_AUTH_KEY = re.compile(r"tskey-auth-[A-Za-z0-9]+-.+")
 _OAUTH_PREFIX = "tskey-client-"
 _JOIN_KEY = re.compile(r"(?<=joinKey=)[^,\s]*")
 _TAGS = re.compile(r"-advertise-tags[= ](?P<tags>\S+)")
@@ -133,72 +131,34 @@ def _without_options(key: str) -> str:
     return secret
 
 
-def find_key_problem(login: TailscaleLogin, api_token: str, *, machines: int, now: datetime) -> str:
-    """Ask Tailscale, and return why this many machines cannot log in with a key; empty if they can.
-
-    Args:
-        api_token: an access token, or the secret of an OAuth client that may read keys. Only auth keys need it.
+def find_key_problem(login: TailscaleLogin) -> str:
+    """Ask Tailscale, and return why machines cannot log in with the secret of an OAuth client; empty if they can.
 
     Raises:
-        KeyNotChecked: Tailscale cannot be asked, or does not answer.
+        KeyNotChecked: the key is of another type, or Tailscale does not answer.
     """
     if login.key.startswith(_OAUTH_PREFIX) and not login.tags:
         return "an OAuth client needs --advertise-tags, which is not among the extraArgs of the backed-up vpn-auth"
     if login.control_server or "baseURL=" in login.key:
         raise KeyNotChecked("it belongs to another control server")
-    if login.key.startswith(_OAUTH_PREFIX):
-        return "" if _fetch_access_token(login.key) else "its OAuth client was revoked"
+    if not login.key.startswith(_OAUTH_PREFIX):
+        raise KeyNotChecked("it is not the secret of an OAuth client")
 
-    auth_key = _AUTH_KEY.fullmatch(login.key)
-    if auth_key is None:
-        raise KeyNotChecked("its format is unknown")
-    if not api_token:
-        raise KeyNotChecked("tailscale.api_token is not set")
-
-    return _find_auth_key_problem(auth_key["id"], api_token, machines=machines, now=now)
-
-
-def _find_auth_key_problem(key_id: str, api_token: str, *, machines: int, now: datetime) -> str:
-    token = _fetch_access_token(api_token) if api_token.startswith(_OAUTH_PREFIX) else api_token
-    status, key = _request("GET", f"tailnet/-/keys/{key_id}", headers={"Authorization": f"Bearer {token}"})
-    if status == HTTPStatus.NOT_FOUND:
-        return "the tailnet does not have it"
+    status = _request_access_token(login.key)
+    if status == HTTPStatus.UNAUTHORIZED:
+        return "its OAuth client was revoked"
     if status != HTTPStatus.OK:
-        raise KeyNotChecked(f"Tailscale answered tailscale.api_token with status {status}")
-
-    expires = fields.text(key, "expires")
-    if expires and datetime.fromisoformat(expires) <= now:
-        return f"it expired at {expires}"
-    if key.get("invalid"):
-        return "it was revoked or is used up"
-
-    is_reusable = fields.at(key, "capabilities", "devices", "create", "reusable")
-    if is_reusable or machines == 1:
-        return ""
-
-    return f"it is for one machine, and {machines} need it"
-
-
-def _fetch_access_token(secret: str) -> str:
-    """Exchange the secret of an OAuth client for an access token. Return an empty string if it is refused."""
-    # Like Tailscale's own client, this sends no real client id.
-    form = {"grant_type": "client_credentials", "client_id": "unused", "client_secret": _without_options(secret)}
-    status, document = _request("POST", "oauth/token", fields=form, encode_multipart=False)
-    if status not in {HTTPStatus.OK, HTTPStatus.UNAUTHORIZED}:
         raise KeyNotChecked(f"Tailscale answered with status {status}")
 
-    return register_secret(fields.text(document, "access_token"))
+    return ""
 
 
-def _request(method: str, path: str, **options: Any) -> tuple[int, dict[str, Any]]:
-    """Return the HTTP status and the JSON answer, which is empty unless the status is 200."""
+def _request_access_token(secret: str) -> int:
+    """Log in with the secret of an OAuth client, and return the HTTP status."""
+    # Like Tailscale's own client, this sends no real client id.
+    form = {"grant_type": "client_credentials", "client_id": "unused", "client_secret": _without_options(secret)}
     try:
         with urllib3.PoolManager(timeout=_REQUEST_SECONDS, retries=False) as pool:
-            response = pool.request(method, f"{API_URL}/{path}", **options)
-
-        if response.status != HTTPStatus.OK:
-            return response.status, {}
-
-        return response.status, fields.mapping(response.json())
-    except (urllib3.exceptions.HTTPError, ValueError) as error:
+            return pool.request("POST", f"{API_URL}/oauth/token", fields=form, encode_multipart=False).status
+    except urllib3.exceptions.HTTPError as error:
         raise KeyNotChecked(f"Tailscale does not answer: {certificate_hint(error) or error}") from error

@@ -7,7 +7,7 @@ from drkit.cluster.sql.connection import APPLICATION_NAME
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.config.sections import DsnDatabase, LiveTarget
+from drkit.config.sections import DsnDatabase
 from drkit.sources.interfaces.restorer import CreatedTable, RestoredTable
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.details import DumpDetails
@@ -15,14 +15,14 @@ from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.pod_destination import PodDestination, login_settings
 from drkit.sources.postgres.restore.single_table import recorded_rows, restore_table, table_names
-from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase, match_database
+from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
 from drkit.steps.base import RestoreContext, Step, StepCall
 from drkit.steps.request import TableRequest
 from drkit.vault.points.descriptor import SourceEntry
 
 
 class RestoreTable(Step):
-    """Creates the table in the plan's target or, without one, in the database that was backed up."""
+    """Creates the table in the database that was backed up."""
 
     action = "table"
     title = "create a new table from the rows in the backup"
@@ -41,31 +41,13 @@ class RestoreTable(Step):
 
     def run(self, call: StepCall) -> CreatedTable:
         context = call.context
-        if context.plan.target and not isinstance(context.target, LiveTarget):
-            destination = _database_in_target(context, self.source)
-        else:
-            destination = _live_database(context.config, call.source)
-
+        destination = _live_database(context.config, call.source)
         origin = DumpOrigin(call.vault, call.task)
         name, rows = restore_table(TargetDatabase(destination, call.source), origin, self.request)
 
         point = context.plan.point_of(self.source)
         table = RestoredTable(point=point, source=self.source, database=destination.display_name, table=name, rows=rows)
         return CreatedTable(table=table)
-
-
-def _database_in_target(context: RestoreContext, source: str) -> RestoreDestination:
-    section = f"targets.{context.plan.target}.databases"
-    entries = {entry.name: entry for entry in context.target.databases}
-
-    name = match_database(source, list(entries))
-    if name is None:
-        raise PreflightFailed(
-            f"{section} has no database for {source}",
-            "add it, or omit --to to restore into the database that was backed up",
-        )
-
-    return NetworkDatabase(read_dsn(entries[name], section), tuple(context.config.postgresql.bin_dirs))
 
 
 def _live_database(config: Config, backup: SourceEntry) -> RestoreDestination:
@@ -87,4 +69,4 @@ def _live_database(config: Config, backup: SourceEntry) -> RestoreDestination:
         if isinstance(entry, DsnDatabase) and source == f"database/{entry.name}":
             return NetworkDatabase(read_dsn(entry, "databases"), tuple(config.postgresql.bin_dirs))
 
-    raise PreflightFailed(f"databases has no database for {source}", "name a target with --to")
+    raise PreflightFailed(f"databases has no database for {source}", "add it to drkit.yaml")

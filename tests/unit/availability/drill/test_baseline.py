@@ -28,14 +28,14 @@ def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
 
-def night(seconds: float, policy: GoalPolicy = GoalPolicy.NEVER, settings: str = "", database: str = "") -> Verdict:
+def night(seconds: float, policy: GoalPolicy = GoalPolicy.NEVER, database: str = "") -> Verdict:
     """Judge and store a drill in which a lost node is noticed after this time."""
     builder = RecordBuilder(duration=120).expecting("rescheduled")
     builder.probe("page", "http", outages=[(0, seconds)]).probe("write", "sql-write", every=2)
     builder.event(seconds - 1, record.NODE_NOT_READY, WORKER)
     begin, *entries = builder.event(seconds, record.ENDPOINT_REMOVED, "docfast/docfast", node=WORKER).entries()
     assert isinstance(begin, record.BeginEntry)
-    config = parse_config(Path("drkit.yaml"), CONFIG + settings, Path.absolute)
+    config = parse_config(Path("drkit.yaml"), CONFIG, Path.absolute)
     drill = with_windows(begin.drill.replace(database=database), begin.paths, config, policy)
     run = f"20261122T{len(list(history.drills_dir().iterdir())):06}Z-worker-down"
     verdict = judge_record([replace(begin, drill=drill, run=run), *entries])
@@ -55,7 +55,6 @@ def test_nights_pass_until_the_outage_doubles() -> None:
         "writes: no outage (allowed 5 s, goal 15 s); none of 76 acknowledged writes lost",
         "cause:  detection, 99.0 s; setting: node-monitor-grace-period",
     ]
-    assert night(100, settings="drills: {windows: {worker-down: {pages: 2m}}}").exit_code == 0
 
 
 def test_each_database_has_its_own_baseline_and_none_hides_another() -> None:

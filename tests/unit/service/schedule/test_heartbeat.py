@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -53,7 +52,7 @@ def switch(monkeypatch: pytest.MonkeyPatch) -> Iterator[Sink]:
 def test_heartbeat_needs_no_job_to_run(switch: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heartbeat, "_FIRST_SECONDS", 0)
 
-    with heartbeat.sending_heartbeats(CONFIG, create_context(CONFIG, Path("drkit.yaml"), TextLog())):
+    with heartbeat.sending_heartbeats(CONFIG, create_context(CONFIG, TextLog())):
         until(lambda: switch.sent, 120)
 
     assert [(request.path, request.body) for request in switch.sent] == [("/ping", "heartbeat")]

@@ -123,7 +123,6 @@ def test_declared_patches_are_reapplied_every_15_minutes(tmp_path: Path) -> None
     assert found.arguments == ("harden", "--config", str(tmp_path / "drkit.yaml"), "--json")
     assert found.times.cron == "*/15 * * * *"
     assert found.uses == CLUSTER_LOCK
-    assert "harden" not in _jobs(tmp_path, f"{VAULTS}{PATCHES}schedule: {{harden: null}}\n")
 
 
 @pytest.mark.parametrize(

@@ -231,21 +231,18 @@ def test_every_point_of_three_days_is_kept_beside_the_configured_periods() -> No
 
 
 @pytest.mark.parametrize(
-    ("age_days", "keep_days", "manual", "is_kept"),
+    ("age_days", "keep_days", "is_kept"),
     [
-        (13, None, "14d", True),
-        (14, None, "14d", False),
-        (13, None, "7d", False),
-        (89, 90, "0", True),
-        (90, 90, "14d", False),
-        (6, 5, "14d", False),
+        (13, None, True),
+        (14, None, False),
+        (89, 90, True),
+        (90, 90, False),
+        (6, 5, False),
     ],
 )
-def test_point_made_by_hand_is_kept_until_it_expires(
-    age_days: int, keep_days: int | None, manual: str, is_kept: bool
-) -> None:
+def test_point_made_by_hand_is_kept_until_it_expires(age_days: int, keep_days: int | None, is_kept: bool) -> None:
     newest, old = _points([0, 24 * age_days])
-    rules = RetentionPolicy.model_validate({"manual": manual, "daily": 1, "weekly": 0})
+    rules = RetentionPolicy(daily=1, weekly=0)
 
     retained = retention.points_to_keep([newest, _by_hand(old, keep_days=keep_days)], rules, "databases")
 
@@ -271,8 +268,7 @@ def test_date_of_a_database_point_does_not_expire_a_cluster_point() -> None:
     )
 
 
-@pytest.mark.parametrize("rule", ["within", "manual"])
 @pytest.mark.parametrize("duration", [3, "6m", "2y", -1])
-def test_mistaken_duration_is_refused(rule: str, duration: object) -> None:
+def test_mistaken_duration_is_refused(duration: object) -> None:
     with pytest.raises(ValueError, match=r"expected .*duration"):
-        RetentionPolicy.model_validate({rule: duration})
+        RetentionPolicy.model_validate({"within": duration})
