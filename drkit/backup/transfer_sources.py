@@ -194,7 +194,7 @@ class Transfers:
             reserve_space=partial(self._space.reserve, vault),
         )
 
-        with acquire_vault_lock(repository, _label(source, vault), config.vaults[vault].lock_wait, self._reporter):
+        with acquire_vault_lock(repository, _label(source, vault), self._site.lock_wait, self._reporter):
             return run_isolated(StallTimer(config.stall_timeout), partial(source.transfer, call))
 
     @contextmanager

@@ -22,7 +22,7 @@ from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 _EXTRA_WAIT_FACTOR = 2
-"""A job of this machine may itself be waiting for the stale lock. It gives up after ``lock_wait``."""
+"""A job of this machine may itself be waiting for the stale lock. It gives up after its own wait."""
 
 
 class RemovedLock(Value):

@@ -209,8 +209,6 @@ class VaultConfig(Model):
     schedule: Cron | None = None
     """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()
-    lock_wait: float = Field(default=60, ge=0, le=7 * 86400)
-    """Seconds to wait for another process that uses the vault."""
 
     @field_validator("url")
     @classmethod

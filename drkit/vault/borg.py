@@ -38,7 +38,7 @@ from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 from drkit.cluster import host_keys
 from drkit.common import errors, process, stall_timer, state
 from drkit.common.redaction import register_secret
-from drkit.common.retries import Backoff, retry, while_unreachable
+from drkit.common.retries import Backoff, outage, retry, while_unreachable
 from drkit.common.streams import new_memory_file
 from drkit.config import secrets
 from drkit.config.model import Config
@@ -77,6 +77,7 @@ _OUTAGE_SECONDS = 15.0
 """How long an unreachable vault is retried. This is short, because a restore may have another vault or a copy."""
 
 _LOGIN_SECONDS = 60.0
+_LOCK_WAIT_SECONDS = 60.0
 _COMPRESSION = "zstd,1"
 
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
@@ -814,6 +815,14 @@ def _secret_pipe(secret: str) -> int:
     return read_end
 
 
+def default_lock_wait() -> float:
+    """Return the seconds to wait for another process that uses a vault.
+
+    ``DRKIT_RETRY_SECONDS`` replaces them, unless it is 0: a lock is no failure.
+    """
+    return outage(_LOCK_WAIT_SECONDS).seconds or _LOCK_WAIT_SECONDS
+
+
 def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repository:
     """Return a vault's connection settings. With ``pruning``, prefer its SSH key that is not append-only."""
     ssh = vault.ssh
@@ -825,12 +834,12 @@ def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repo
         ssh=ssh,
         remote_path=vault.remote_path,
         compression=_COMPRESSION,
-        lock_wait=vault.lock_wait,
+        lock_wait=default_lock_wait(),
     )
 
 
 def open_vaults(
-    config: Config, *, pruning: bool = False, purpose: Purpose = Purpose.ROUTINE
+    config: Config, *, pruning: bool = False, purpose: Purpose = Purpose.ROUTINE, lock_wait: float | None = None
 ) -> ConfiguredVaults[BorgVault]:
     """Fetch the passphrases, and return all vaults by name. Each one connects when it is first used.
 
@@ -841,6 +850,9 @@ def open_vaults(
     for name, settings in config.vaults.items():
         passphrase = secrets.fetch(settings.passphrase, f"vaults.{name}.passphrase")
         repository = replace(repository_from_config(settings, pruning=pruning), purpose=purpose)
+        if lock_wait is not None:
+            repository = replace(repository, lock_wait=lock_wait)
+
         next_passphrase = secrets.fetch_beside(settings.passphrase, secrets.NEXT_SUFFIX)
         opened[name] = BorgVault(name, repository, passphrase, alternative=next_passphrase)
 

@@ -143,7 +143,10 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
     """
 
     def locked_error(holder: str) -> VaultLocked:
-        return VaultLocked(f"vault {vault.name} is in use by {holder}", "wait for it to finish, or raise lock_wait")
+        return VaultLocked(
+            f"vault {vault.name} is in use by {holder}",
+            "wait for it to finish, or set DRKIT_RETRY_SECONDS=3600",
+        )
 
     def report_wait(holder: str) -> None:
         reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}")

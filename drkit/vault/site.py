@@ -10,6 +10,7 @@ They reveal a point that was deleted from a vault without a trace.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
@@ -28,7 +29,7 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.setup_names import require_own_name
 from drkit.vault.base import Vault
-from drkit.vault.borg import BorgVault, open_vaults
+from drkit.vault.borg import BorgVault, default_lock_wait, open_vaults
 from drkit.vault.borg_command import Purpose
 from drkit.vault.copies.copied_vault import CopiedVault, as_vaults, read_contents, with_copy_facts
 from drkit.vault.copies.stored import StoredCopy, open_copies
@@ -61,6 +62,8 @@ class Site:
     """The path of ``drkit.yaml``."""
     started: float = field(default_factory=time.monotonic, compare=False)
     """When the command started (monotonic), which is where the RTO of a restore begins."""
+    lock_wait: float = field(default_factory=default_lock_wait)
+    """The seconds to wait for another process of this machine that uses a vault."""
     _read_ahead: dict[str, Future[ListedBackups]] = field(default_factory=dict, init=False, compare=False)
 
     def vault(self, name: str) -> BorgVault:
@@ -88,8 +91,7 @@ class Site:
         """Lock vaults against other writers on this machine, or raise ``VaultLocked``."""
         with ExitStack() as stack:
             for name in names:
-                wait = self.config.vaults[name].lock_wait
-                stack.enter_context(acquire_vault_lock(self.vaults[name], command, wait, reporter))
+                stack.enter_context(acquire_vault_lock(self.vaults[name], command, self.lock_wait, reporter))
             yield
 
     def reading_from(self, vaults: Mapping[str, Vault]) -> Site:
@@ -236,7 +238,7 @@ def open_site(
     config_file: Path | None,
     *,
     pruning: bool = False,
-    lock_wait: float | None = None,
+    lock_wait: float = math.inf,
     uses_records: bool = False,
     claim_name: bool = False,
     purpose: Purpose = Purpose.ROUTINE,
@@ -246,7 +248,7 @@ def open_site(
     Args:
         config_file: None searches the default locations.
         pruning: whether to use each vault's ``prune_key``, the SSH key that is not append-only.
-        lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
+        lock_wait: upper limit for the wait for a vault's lock, in seconds.
         uses_records: whether to refuse a ``cluster.name`` that another setup on this machine owns, because the two
             would mix their records. A restore is never refused for that.
         claim_name: whether to also become the owner of the name.
@@ -261,12 +263,8 @@ def open_site(
         config = load_config(file)
         learn_identity(config, purpose)
 
-    if lock_wait is not None:
-        capped = {
-            name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})
-            for name, vault in config.vaults.items()
-        }
-        config = config.model_copy(update={"vaults": capped})
-
-    vaults = open_vaults(config, pruning=pruning, purpose=purpose)
-    return Site(config=config, vaults=vaults, verifier=load_verifier(config), file=file, started=started)
+    wait = min(lock_wait, default_lock_wait())
+    vaults = open_vaults(config, pruning=pruning, purpose=purpose, lock_wait=wait)
+    return Site(
+        config=config, vaults=vaults, verifier=load_verifier(config), file=file, started=started, lock_wait=wait
+    )

@@ -81,9 +81,9 @@ class Site:
         (self.path / "passphrase").write_text(PASSPHRASE + "\n")
 
         lines = ["cluster: {name: shop}", "vaults:"]
-        lines += [f"  databases: {{url: {json.dumps(url)}, passphrase: {{file: passphrase}}, lock_wait: 2{vault}}}"]
+        lines += [f"  databases: {{url: {json.dumps(url)}, passphrase: {{file: passphrase}}{vault}}}"]
         for name, address in (other_vaults or {}).items():
-            lines += [f"  {name}: {{url: {json.dumps(address)}, passphrase: {{file: passphrase}}, lock_wait: 2}}"]
+            lines += [f"  {name}: {{url: {json.dumps(address)}, passphrase: {{file: passphrase}}}}"]
 
         vault_list = f", vaults: [{', '.join(['databases', *other_vaults])}]" if other_vaults else ""
         lines += ["databases:", *self._database_lines("  ", "from", databases, vault_list)]

@@ -237,13 +237,7 @@ class _Adoption:
     def _open_site(self) -> Site:
         """Open the configuration with a long wait for locked vaults."""
         site = open_site(self._file, claim_name=True)
-
-        vaults = {}
-        for name, vault in site.config.vaults.items():
-            lock_wait = max(vault.lock_wait, _MIN_LOCK_WAIT_SECONDS)
-            vaults[name] = vault.model_copy(update={"lock_wait": lock_wait})
-
-        return replace(site, config=site.config.model_copy(update={"vaults": vaults}))
+        return replace(site, lock_wait=max(site.lock_wait, _MIN_LOCK_WAIT_SECONDS))
 
 
 def _run_part(subject: str, part: Callable[[], Iterable[Finding]], *, consequence: str) -> Iterator[Finding]:

@@ -99,7 +99,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
 def kept_by_age(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
     """Return the reason for each point that is younger than ``within``, or was made by hand and has not expired."""
     backups = regular_points(points)
-    return _recent(backups, rules, vault) | _made_by_hand(backups, rules, vault)
+    return _recent(backups, rules, vault) | _made_by_hand(backups, vault)
 
 
 def manual_expiry(point: Point) -> datetime | None:

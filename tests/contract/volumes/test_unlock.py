@@ -28,9 +28,12 @@ def leave_lock(url: str) -> Path:
     return holder
 
 
-def test_only_confirmed_locks_without_a_living_holder_are_removed(site: VolumeSite, tmp_path: Path) -> None:
+def test_only_confirmed_locks_without_a_living_holder_are_removed(
+    site: VolumeSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (site.root / "file").write_text("content")
-    site.configure({"lock_wait": 1})
+    monkeypatch.setenv("DRKIT_RETRY_SECONDS", "1")
+    site.configure({})
     site.back_up()
     vault = site.site.vaults["cluster"]
     confirmed = ("unlock", "--confirm", site.site.config.cluster.name, "--json")

@@ -44,7 +44,7 @@ def cluster_site(site: Site, shop: PostgresPair) -> Site:
 def configure(site: Site, shop: PostgresPair, databases: str = "[]", extra_yaml: str = "") -> None:
     """Write the site's ``drkit.yaml``."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
-    vault = "passphrase: {file: passphrase}, lock_wait: 2"
+    vault = "passphrase: {file: passphrase}"
     lines = [f"cluster: {{name: lab, kubeconfig: {json.dumps(shop.lab['kubeconfig'])}}}", "fingerprints: content"]
     lines += [f"vaults: {{databases: {{url: vault, {vault}}}}}"]
     lines += [f"databases: {databases}", extra_yaml]

@@ -45,7 +45,7 @@ def test_routine_commands_make_no_avoidable_calls(site: Site, database: Callable
         databases = {name: database("create table t as select 1 as n") for name in "abc"}
         site.write(databases, url=server.url("one"), other_vaults={"second": server.url("two")})
         ssh = f"ssh: {{key: {server.full_key}, known_hosts: {server.known_hosts}}}"
-        site.config.write_text(site.config.read_text().replace("lock_wait: 2", ssh))
+        site.config.write_text(site.config.read_text().replace("{file: passphrase}", f"{{file: passphrase}}, {ssh}"))
         site.wrapper = (sys.executable, "-c", _LOG_PROGRAMS)
         site.run("backup")
         files = 2 * (3 + 1 + 1)  # in each vault: databases, roles, descriptor

@@ -147,7 +147,7 @@ class Owner:
         (self.site.path / "to.dsn").write_text(address)
 
         ssh = f"ssh: {{key: {self.box.key}, known_hosts: {self.box.known_hosts}}}"
-        vault = f"passphrase: {{file: passphrase}}, {ssh}, lock_wait: 2, {KEEP_ONE_DAY}"
+        vault = f"passphrase: {{file: passphrase}}, {ssh}, {KEEP_ONE_DAY}"
         lines = [
             "cluster:",
             "  name: shop",

@@ -126,7 +126,6 @@ def wait_for_message(child: subprocess.Popen[str], text: str) -> None:
 @pytest.mark.hours
 def test_waits_for_the_locks_of_a_vault_end(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
-    site.config.write_text(site.config.read_text().replace("lock_wait: 2", "lock_wait: 100"))
     site.run("backup")
     (file,) = site.path.glob("state/**/vault-*.lock")
     with file.open() as lock:

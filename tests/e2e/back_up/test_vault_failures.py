@@ -175,6 +175,7 @@ def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small_d
     try:
         until((site.vault / "lock.exclusive").exists)
 
+        site.environment["DRKIT_RETRY_SECONDS"] = "2"
         result = site.run("backup", expect=11)
         assert "lock" in result.err
         metrics = site.run("metrics").out
@@ -213,6 +214,7 @@ def test_concurrent_backup_times_out_and_names_the_lock_holder(site: Site, datab
         first = site.start("backup")
         locks = site.path / "state/drkit/locks"
         until(lambda: any("drkit backup" in lock.read_text() for lock in locks.glob("vault-*.lock")))
+        site.environment["DRKIT_RETRY_SECONDS"] = "2"
         second = site.run("backup", expect=11)
         assert str(first.pid) in second.err
         blocker.rollback()

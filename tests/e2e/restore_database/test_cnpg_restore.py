@@ -118,7 +118,7 @@ def main_db(workload: Lab) -> Iterator[PostgresPair]:
 def step_runner(site: Site, main_db: PostgresPair) -> StepRunner:
     """Back up the cluster and return a runner for its restore."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
-    vault = "passphrase: {file: passphrase}, lock_wait: 2"
+    vault = "passphrase: {file: passphrase}"
     lines = [f"cluster: {{name: lab, kubeconfig: {json.dumps(main_db.lab['kubeconfig'])}}}", "fingerprints: content"]
     lines += ["vaults:", f"  databases: {{url: vault, {vault}}}", f"  cluster: {{url: other, {vault}}}", ""]
     site.config.write_text("\n".join(lines))

@@ -221,7 +221,7 @@ def request_document(address: str, host: str, key: str, text: str | None = None)
 def render_config(lab: Lab, spares: list[str]) -> str:
     """Return a ``drkit.yaml`` with the lab as the cluster and the spare machines as a target."""
     address = next(node["address"] for node in lab["nodes"] if node["name"] == "server-1")
-    vault = "passphrase: {file: passphrase}, lock_wait: 2"
+    vault = "passphrase: {file: passphrase}"
     ssh = f"user: root, key: {lab['ssh']['key']}"
 
     lines = [

@@ -138,7 +138,7 @@ def shop(
 
     site.write({"shop": "shop"}, targets={"shop": absent_database("shop_restored")})
     text = site.config.read_text().replace("from-0.dsn}", "from-0.dsn}, continuous: true")
-    site.config.write_text(text.replace("lock_wait: 2", "lock_wait: 100"))
+    site.config.write_text(text)
 
     config = load_config(site.config)
     signing.load_or_create_signer(config, may_create=True)

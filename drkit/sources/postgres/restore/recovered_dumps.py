@@ -69,7 +69,7 @@ def dump_database(server: RecoveredServer, source: str, name: str, directory: Pa
     except psycopg.Error as error:
         raise SourceFailed(f"the recovered database failed: {public_reason(str(error))}") from None
 
-    database = _RecoveredDatabase(scratch.dsn(name), None, (), scratch=scratch)
+    database = _RecoveredDatabase(scratch.dsn(name), (), scratch=scratch)
     with open_dump(database, checksums=checksums) as dump:
         entry = _save_source(dump, source, "database.dump", directory)
         details = DumpDetails.model_validate(dump.details())

@@ -50,6 +50,7 @@ from drkit.sources.postgres.wal.windows import (
     recovery_windows,
 )
 from drkit.vault.base import ArchiveInput, Vault
+from drkit.vault.borg import default_lock_wait
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.archive_reader import ChecksumReader, open_checked
@@ -148,8 +149,7 @@ class WalArchive:
 
     def lock(self, vault: str = WAL) -> AbstractContextManager[None]:
         """Lock a vault against other writers on this machine."""
-        wait = self.config.vaults[vault].lock_wait
-        return acquire_vault_lock(self.vaults[vault], "continuous archiving", wait, self.reporter)
+        return acquire_vault_lock(self.vaults[vault], "continuous archiving", default_lock_wait(), self.reporter)
 
     def signer(self) -> signing.Signer:
         """Return the signing key, or raise ``PreflightFailed`` if this machine does not have it."""

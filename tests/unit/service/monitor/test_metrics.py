@@ -71,10 +71,10 @@ def test_every_gauge_has_help_text() -> None:
 
 
 def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Jobs may wait an hour for a vault, but publishing metrics has only three minutes."""
     monkeypatch.setenv("BORG", "correct horse battery staple")
+    monkeypatch.setenv("DRKIT_RETRY_SECONDS", "3600")
     file = tmp_path / "drkit.yaml"
-    file.write_text("vaults: {databases: {url: vault, passphrase: {env: BORG}, lock_wait: 3600}}\n", encoding="utf-8")
+    file.write_text("vaults: {databases: {url: vault, passphrase: {env: BORG}}}\n", encoding="utf-8")
     setups: list[Site] = []
 
     def fake_status(setup: Site, _: object) -> StatusResult:
