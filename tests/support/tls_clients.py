@@ -38,7 +38,7 @@ def create_clients(address: str, pinned: bytes) -> dict[str, Callable[[], object
     copy = CopyConfig.model_validate(
         {"url": f"{url}/bucket", "access_key": {"env": "KEY"}, "secret_key": {"env": "KEY"}}
     )
-    tailscale.API_URL = url
+    tailscale.API_URL = f"{url}/tailscale"
 
     def probe() -> None:
         with create_tls_context().wrap_socket(socket.socket(), server_hostname=host) as connection:
@@ -53,7 +53,7 @@ def create_clients(address: str, pinned: bytes) -> dict[str, Callable[[], object
             Notification(kind="failure", title="a", body="b")
         ),
         "ping": lambda: PingClient().ping(f"{url}/ping", "success"),
-        "tailscale": lambda: tailscale._request("GET", "tailscale"),
+        "tailscale": lambda: tailscale._request_access_token("secret"),
         "health": lambda: health_urls._fetch_status(f"{url}/health", host),
         "metrics": lambda: push_to_gateway(url, "drkit", CollectorRegistry()),
         "probe": probe,

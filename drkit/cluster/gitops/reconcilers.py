@@ -16,7 +16,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists, list_if_served
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
+from drkit.cluster.kube.resources import path_of
+from drkit.cluster.views.base import api_resource
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 
@@ -191,9 +193,7 @@ def list_preferred_version(api: KubeApi, group: str, plural: str) -> list[Object
 
 def object_path(obj: Object, plural: str) -> str:
     """Return the API path of a custom resource in a namespace."""
-    group, _, version = fields.text(obj, "apiVersion").partition("/")
-    resource = Resource(group, version, plural, obj["kind"], namespaced=True, verbs=frozenset())
-    return resource.object_path(*fields.namespaced_name(obj))
+    return path_of(api_resource(fields.text(obj, "apiVersion"), plural, obj["kind"]), obj)
 
 
 def find_owners(obj: Object, reconcilers: Reconcilers) -> set[ObjectKey]:

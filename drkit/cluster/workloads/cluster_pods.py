@@ -11,24 +11,13 @@ from typing import Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Resource, list_if_served
+from drkit.cluster.kube.resources import PODS, WORKLOADS
 from drkit.cluster.kube.restorable import is_finished_job
-from drkit.cluster.views.base import api_resource
 from drkit.cluster.views.pods import PodView
 from drkit.cluster.workloads.pod_specs import pod_template
 from drkit.common.values import Ref
 
-PODS: Final = PodView.resource
-WORKLOAD_KINDS: Final = {
-    kind.kind: kind
-    for kind in (
-        api_resource("apps/v1", "deployments", "Deployment"),
-        api_resource("apps/v1", "replicasets", "ReplicaSet"),
-        api_resource("apps/v1", "statefulsets", "StatefulSet"),
-        api_resource("apps/v1", "daemonsets", "DaemonSet"),
-        api_resource("batch/v1", "jobs", "Job"),
-        api_resource("batch/v1", "cronjobs", "CronJob"),
-    )
-}
+WORKLOAD_KINDS: Final = {kind.kind: kind for kind in WORKLOADS}
 SERVER_KINDS: Final = ("Deployment", "StatefulSet", "DaemonSet")
 """The kinds of workload in whose pods a restore can load a dump."""
 

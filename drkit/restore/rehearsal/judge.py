@@ -15,7 +15,8 @@ from urllib.parse import urlsplit
 from drkit.availability.drill.target_cluster import DrillCluster
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_items
-from drkit.cluster.workloads.cluster_pods import PODS, ClusterPods
+from drkit.cluster.kube.resources import PODS
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.errors import KubeUnreachable, NodeUnreachable
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated, shorten

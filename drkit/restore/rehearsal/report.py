@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from drkit import __version__
-from drkit.cluster.workloads.cluster_pods import PODS, describe_workload
+from drkit.cluster.kube.resources import PODS
+from drkit.cluster.workloads.cluster_pods import describe_workload
 from drkit.common import state
 from drkit.common.pages import PageFrame, render_page
 from drkit.common.redaction import mask

@@ -15,10 +15,9 @@ from typing import Final
 from drkit.cluster.health_urls import check_any_address, resolve_url
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
-from drkit.cluster.kube.resources import SECRETS
+from drkit.cluster.kube.resources import PODS, SECRETS
 from drkit.cluster.workloads.account_permissions import GENERATES_SECRETS, accounts_with, service_account
 from drkit.cluster.workloads.cluster_pods import (
-    PODS,
     WORKLOAD_KINDS,
     ClusterPods,
     belongs_to,

@@ -15,9 +15,9 @@ from pathlib import PurePosixPath
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_if_served
+from drkit.cluster.kube.resources import PODS
 from drkit.cluster.workloads.claims import CLAIMS, VOLUMES, claim_key, mounted_host_path, pod_claims
 from drkit.cluster.workloads.cluster_pods import (
-    PODS,
     WORKLOAD_KINDS,
     ClusterPods,
     expected_pods,

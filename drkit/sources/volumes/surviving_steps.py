@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, patch_if_exists
+from drkit.cluster.kube.resources import PODS
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.workloads.claims import (
     HOST_PATH_PREFIX,
@@ -16,7 +17,6 @@ from drkit.cluster.workloads.claims import (
     host_path_volumes,
 )
 from drkit.cluster.workloads.cluster_pods import (
-    PODS,
     ClusterPods,
     describe_workload,
     is_on_node,

@@ -16,6 +16,7 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, is_drkit_object
+from drkit.cluster.kube.resources import STORAGE_CLASSES
 from drkit.cluster.views.base import api_resource
 from drkit.cluster.views.network import ServiceView
 from drkit.cluster.views.postgres import CLUSTER_LABEL, POOLER_LABEL
@@ -49,7 +50,6 @@ _API_EXTENSIONS: Final = (
     api_resource(_ADMISSION, "validatingwebhookconfigurations", "ValidatingWebhookConfiguration", namespaced=False),
     api_resource("apiregistration.k8s.io/v1", "apiservices", "APIService", namespaced=False),
 )
-_STORAGE_CLASSES: Final = api_resource("storage.k8s.io/v1", "storageclasses", "StorageClass", namespaced=False)
 
 
 class RequiredPods:
@@ -138,7 +138,7 @@ def find_api_backends(cluster: ClusterPods) -> set[Ref]:
 def _required_services(cluster: ClusterPods) -> Iterator[Object]:
     """Yield the Services of the cluster's DNS, and those that the API server or a storage driver calls."""
     names = {_CLUSTER_DNS, *find_api_backends(cluster)}
-    for storage_class in cluster.objects(_STORAGE_CLASSES):
+    for storage_class in cluster.objects(STORAGE_CLASSES):
         for value in fields.strings(storage_class, "parameters").values():
             names.update(Ref(found["namespace"], found["name"]) for found in _SERVICE_HOST.finditer(value))
 

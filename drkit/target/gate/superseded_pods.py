@@ -12,7 +12,8 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, patch_if_exists
-from drkit.cluster.workloads.cluster_pods import PODS, WORKLOAD_KINDS, ClusterPods, is_on_node
+from drkit.cluster.kube.resources import PODS
+from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS, ClusterPods, is_on_node
 from drkit.cluster.workloads.pod_specs import controller_identity, object_identity
 from drkit.common.waiting import poll
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, get_if_exists
-from drkit.cluster.workloads.cluster_pods import PODS
+from drkit.cluster.kube.resources import PODS
 from drkit.cluster.workloads.pod_specs import REPLICATED_KINDS
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref

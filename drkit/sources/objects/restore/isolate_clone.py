@@ -8,10 +8,11 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
+from drkit.cluster.kube.resources import PODS
 from drkit.cluster.views.base import api_resource
 from drkit.cluster.views.nodes import NodeView
 from drkit.cluster.workloads.account_permissions import OPERATES_POSTGRES, accounts_with, service_account
-from drkit.cluster.workloads.cluster_pods import PODS, ClusterPods
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.delay_start import DELAY_SECONDS, IsolatedClone
