@@ -37,7 +37,7 @@ _DEFAULT_SCHEDULE = {
 }
 _EDITS: tuple[dict[str, Any], ...] = (
     {"vaults.cluster.keep.daily": 10},
-    {"vaults.databases.compression": "zstd,6"},
+    {"schedule.limit": "10h"},
     {"schedule.limit": "11h"},
     {"vaults.cluster.keep.daily": 7},
     {"shrinkage.ignore": ["database/*:public.sessions"]},
