@@ -13,8 +13,7 @@ from bench.meter import Measurement, Pipeline, Program
 from bench.testbed import PASSPHRASE, SPARE, TINY, Testbed, borg
 from drkit.common import process
 from drkit.common.errors import DrkitError
-from drkit.config.sections import VaultConfig
-from drkit.vault.borg import default_encryption
+from drkit.vault.borg import COMPRESSION, default_encryption
 from drkit.vault.points.archive_names import slug
 
 BORGMATIC_VERSION = "2.1.10"
@@ -27,7 +26,7 @@ _MIN_SIZE_RATIO = 0.98
 
 def default_compression() -> str:
     """Return drkit's default compression setting."""
-    return str(VaultConfig.model_fields["compression"].default)
+    return COMPRESSION
 
 
 def run(argv: list[str], env: dict[str, str], deadline: float = _DEADLINE_SECONDS) -> str:

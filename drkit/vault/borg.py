@@ -78,7 +78,7 @@ _OUTAGE_SECONDS = 15.0
 
 _LOGIN_SECONDS = 60.0
 _LOCK_WAIT_SECONDS = 60.0
-_COMPRESSION = "zstd,1"
+COMPRESSION = "zstd,1"
 
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
@@ -833,7 +833,7 @@ def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repo
         url=vault.url,
         ssh=ssh,
         remote_path=vault.remote_path,
-        compression=_COMPRESSION,
+        compression=COMPRESSION,
         lock_wait=default_lock_wait(),
     )
 
