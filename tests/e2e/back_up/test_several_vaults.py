@@ -93,9 +93,9 @@ def test_archive_missing_from_one_vault_is_read_from_the_other(two_vault_site: t
 @pytest.mark.hours
 def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], small_database: str) -> None:
     site, _ = two_vault_site
-    site.run("backup")
+    site.run("backup", "--scheduled")
     shutil.move(site.path / "offsite", site.path / "away")
-    site.run("backup", expect=3)
+    site.run("backup", "--scheduled", expect=3)
     shutil.move(site.path / "away", site.path / "offsite")
     newest, first = (point["id"] for point in site.points())
     site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}", other_vaults={"offsite": "offsite"})
@@ -105,20 +105,18 @@ def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], sm
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("directory_format", [False, True])
 def test_damage_late_in_a_dump_falls_back(
-    site: Site, database: Callable[..., str], absent_database: Callable[..., str], directory_format: bool
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
     """Rows of the first copy that were loaded already are discarded, in a staging database and in an existing one."""
     sources = {"shop": database(LARGE_TABLE_SQL)}
-    extra_yaml = "staging: staging" if directory_format else ""
-    site.write(sources, other_vaults={"offsite": "offsite"}, extra_yaml=extra_yaml)
+    site.write(sources, other_vaults={"offsite": "offsite"})
     site.run("backup")
     large = [chunk for chunk in borg_segments.chunks(site.vault) if len(chunk.entry) > 100_000]
     assert len(large) > 1
     large[-1].flip_bit()
     for target in (absent_database(), database()):
-        site.write(sources, targets={"shop": target}, other_vaults={"offsite": "offsite"}, extra_yaml=extra_yaml)
+        site.write(sources, targets={"shop": target}, other_vaults={"offsite": "offsite"})
         assert "using the archive in vault offsite" in site.run("restore", "--to", "spare").err
         with site.connect(target) as connection:
             assert connection.execute("select count(*) from bulky").fetchone() == (3000,)

@@ -175,6 +175,7 @@ def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small_d
     try:
         until((site.vault / "lock.exclusive").exists)
 
+        site.environment["DRKIT_RETRY_SECONDS"] = "2"
         result = site.run("backup", expect=11)
         assert "lock" in result.err
         metrics = site.run("metrics").out
@@ -213,6 +214,7 @@ def test_concurrent_backup_times_out_and_names_the_lock_holder(site: Site, datab
         first = site.start("backup")
         locks = site.path / "state/drkit/locks"
         until(lambda: any("drkit backup" in lock.read_text() for lock in locks.glob("vault-*.lock")))
+        site.environment["DRKIT_RETRY_SECONDS"] = "2"
         second = site.run("backup", expect=11)
         assert str(first.pid) in second.err
         blocker.rollback()
@@ -351,10 +353,10 @@ datetime.datetime = Shifted
 @pytest.mark.hours
 def test_prune_uses_the_reserved_space(site: Site, small_database: str) -> None:
     site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}")
-    site.run("backup")
-    newest = site.run("backup", "--json").json()["id"]
+    site.run("backup", "--scheduled")
+    newest = site.run("backup", "--scheduled", "--json").json()["id"]
     site.run("verify", "latest")
     site.borg("config", str(site.path / "vault"), "additional_free_space", "1000T")
-    assert "is full" in site.run("backup", expect=3).err
+    assert "is full" in site.run("backup", "--scheduled", expect=3).err
     site.run("prune")
     assert [point["id"] for point in site.points()] == [newest]
