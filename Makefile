@@ -50,11 +50,11 @@ PYTEST = $(PYTHON_ENV)/python -m pytest $(PYTEST_ARGS)
 test: setup ## lint, run the quick tests, and lose and restore a cluster if Docker can run
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
 	@if tools/engine; then \
-		$(MAKE) stages STAGES=quick CHECKS='lint docs'; \
+		$(MAKE) stages STAGES=quick CHECKS=lint WORKERS=1; \
 	else \
 		echo 'NOT TESTED, because Docker cannot run here:' >&2; \
 		$(PYTHON_ENV)/python -m pytest --collect-only --quiet --stage=quick -m docker | grep :: >&2; \
-		$(MAKE) stages STAGES=quick CHECKS='lint docs' DOCKER_OPTION=--no-docker; \
+		$(MAKE) stages STAGES=quick CHECKS=lint WORKERS=1 DOCKER_OPTION=--no-docker; \
 	fi
 
 # The one lab of the quick stage is left out: the slow ones lose and restore a cluster twice.

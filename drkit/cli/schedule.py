@@ -305,9 +305,9 @@ def console(
 ) -> None:
     """Answer the requests of the web console."""
     from drkit.common.config_location import find_config
-    from drkit.service.console.console_request import ConsoleCall
-    from drkit.service.console.console_worker import answer_requests
     from drkit.service.console.mailbox import Mailbox
+    from drkit.service.console.request import ConsoleCall
+    from drkit.service.console.worker import answer_requests
     from drkit.service.schedule.console_supervisor import ConsoleDirectory
 
     mailbox = Mailbox(ConsoleDirectory(directory))

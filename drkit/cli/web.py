@@ -10,7 +10,7 @@ from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_e
 from drkit.cli.forwarding import forward_command
 
 if TYPE_CHECKING:
-    from drkit.service.console.run_console import ConsoleLink
+    from drkit.service.console.run import ConsoleLink
 
 
 def add_to(app: typer.Typer) -> None:
@@ -32,7 +32,7 @@ def web(
     Listens on the loopback address until you stop it, and prints a link that logs one browser in. Run it again for
     another link. The console shows everything, and can start only a backup or a verification.
     """
-    from drkit.service.console.run_console import run_console
+    from drkit.service.console.run import run_console
 
     def announce(link: ConsoleLink) -> None:
         if as_json:

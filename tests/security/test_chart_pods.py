@@ -29,6 +29,8 @@ from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import memory_api
 from tests.support.kube.gate_objects import decide
 
+pytestmark = pytest.mark.slow
+
 OWN = EVERY_OPTION["kubernetes"]["namespace"]
 WRITERS = {"drills", "drills-away", "rehearsal", "service", "uninstall"}
 """The pods that run drills or rehearsals, or clean up after them."""

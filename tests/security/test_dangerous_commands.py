@@ -27,6 +27,8 @@ from tests.support.restore.step_runner import MACHINE, make_plan, write_journal
 from tests.support.security.restores import project, website
 from tests.support.vault.engines import run_backup
 
+pytestmark = pytest.mark.slow
+
 RESTORE = "20250301t040000z-abc123"
 EXPIRED = "2025-03-02T04:00:00Z"
 DESTROY = ("teardown", "--confirm", "docfast")

@@ -26,6 +26,8 @@ from tests.support.postgres.pooler import pooler
 from tests.support.site import Site
 from tests.support.stages import not_applicable
 
+pytestmark = pytest.mark.slow
+
 DatabaseRoute = Callable[[str], DumpSource]
 
 # The trap writes to the server's log, which works in read-only transactions and survives a rollback.

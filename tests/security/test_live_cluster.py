@@ -32,6 +32,8 @@ from tests.support.restore.planning import make_backup, reference_sources, resol
 from tests.support.security.restores import project, website
 from tests.support.ssh_logins import host_ssh_settings
 
+pytestmark = pytest.mark.slow
+
 PRIVATE = ClusterConfig(name="docfast", ssh=SshConfig(jump="bastion"))
 UNROUTED = "203.0.113.7"
 

@@ -32,6 +32,8 @@ from tests.support.kube.fake_pod import LocalExecution, LocalPod
 from tests.support.site import Site
 from tests.support.vault.engines import run_backup
 
+pytestmark = pytest.mark.slow
+
 
 def configure() -> Config:
     return Config.model_validate({**REQUIRED, "databases": [{"cnpg": "postgres/main-db"}]})

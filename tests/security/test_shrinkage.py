@@ -18,6 +18,8 @@ from tests.support.security.simulation import Simulation, rows
 from tests.support.site import Site
 from tests.support.vault.retention import KEEP_ONE_DAY
 
+pytestmark = pytest.mark.slow
+
 
 def _volume(files: int, size: int) -> dict[str, Any]:
     return {"volumes/shop/uploads": {"files": files, "bytes": size}}
@@ -164,7 +166,6 @@ def test_loss_is_reported_across_a_partial_backup(simulation: Simulation) -> Non
     assert good in notice.message
 
 
-@pytest.mark.slow
 def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: str) -> None:
     """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
     with sink() as receiver:

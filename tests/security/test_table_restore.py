@@ -14,6 +14,8 @@ from drkit.steps.request import TableRequest
 from tests.support.postgres.dump_routes import NAME, CaseBackup, CaseServer, back_up, start_server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 # Sequences survive a rollback.
 SCHEMA = """
 create sequence calls; create sequence privileged_calls; grant all on calls, privileged_calls to public;

@@ -29,6 +29,8 @@ from tests.support.kube.command_pod import command_pod
 from tests.support.postgres.dump_routes import CaseServer, start_server
 from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 VALUE = "s3cr3t0value"
 TABLE = "x;touch \u202e\u009b"
 REFUSED_OBJECTS = f"""
@@ -112,7 +114,6 @@ def test_refused_rows_and_a_differing_comment_are_only_named(site: Site, databas
     assert any(f"--table {shlex.quote(TABLE)}" in item["retry"] for item in restored.json()["partial"])
 
 
-@pytest.mark.slow
 def test_jobs_notifications_and_plans_have_no_values(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:

@@ -19,12 +19,12 @@ from flask.testing import FlaskClient
 
 from drkit.common.errors import UsageError
 from drkit.common.progress import PlainReporter
-from drkit.service.console.console_request import ConsoleCall
 from drkit.service.console.known_requests import KNOWN_REQUESTS
 from drkit.service.console.mailbox import Mailbox
 from drkit.service.console.pages.jobs import StartJobs
 from drkit.service.console.pages.plan import PlanRestore
 from drkit.service.console.pages.reports import ListRunbooks, ShowStatus
+from drkit.service.console.request import ConsoleCall
 from drkit.service.console.server import login
 from drkit.service.console.server.console_app import create_app
 from drkit.service.console.server.settings import ServerSettings
@@ -33,6 +33,8 @@ from drkit_lab.ports import free_port
 from tests.support.console import running_console
 from tests.support.site import PASSPHRASE, Site
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 ORIGIN = {"Origin": "http://localhost"}
 
@@ -176,7 +178,6 @@ def test_confined_process_can_only_read_answers_and_leave_requests(mailbox: Mail
     assert json.loads(subprocess.check_output(argv)) == ["leave a request", "read an answer"]
 
 
-@pytest.mark.slow
 def test_web_process_holds_and_can_read_no_key(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.environment["HCLOUD_TOKEN"] = "a token in the environment"
@@ -207,7 +208,6 @@ def test_web_process_holds_and_can_read_no_key(site: Site, small_database: str) 
         assert urllib3.request("GET", console.link).status == 401
 
 
-@pytest.mark.slow
 def test_first_visitor_of_a_container_logs_in_with_an_earlier_link(mailbox: Mailbox) -> None:
     """There, the process loads its application only when a connection arrives."""
     port = free_port()

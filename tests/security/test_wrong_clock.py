@@ -11,6 +11,8 @@ from drkit.vault.points.selection import select_newest
 from tests.support.security.simulation import Simulation, rows
 from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 DATA = rows(orders=900)
 
 

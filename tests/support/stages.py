@@ -7,6 +7,7 @@ PYTEST_DONT_REWRITE: ``conftest.py`` imports this module before it registers it.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Generator, Iterable
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any, NoReturn
 import pytest
 
 STAGES = ("quick", "slow", "hours", "release")
+_LATER_STAGE = re.compile(r"^pytestmark = .*mark\.(slow|hours|release)\b", re.MULTILINE)
 _NOT_APPLICABLE = "not applicable: "
 
 
@@ -47,6 +49,14 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(PassedTests(config.option.passed))
     if config.option.no_skips:
         config.pluginmanager.register(NoSkips())
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file of a later stage for the quick tests. No marker can bring one of its tests back."""
+    is_test_file = collection_path.match("test_*.py")
+    if config.option.stage == ["quick"] and is_test_file and _LATER_STAGE.search(collection_path.read_text("utf-8")):
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -15,6 +15,7 @@ MAY_NAME_A_KIND = (
 )
 
 NAMED_BY_THE_USER = {
+    ("target/live_objects.py", "manifests"): "the start of the selectors that hints give the user to type",
     ("config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
     ("config/command_section.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
 }
@@ -26,6 +27,8 @@ OTHER_MEANINGS = {
     ("target/providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",
     ("cluster/kube/", "command"): "a field of Kubernetes",
     ("target/traffic/external_dns.py", "command"): "a field of Kubernetes",
+    ("cluster/workloads/", "volumes"): "a field of Kubernetes",
+    ("cluster/workloads/", "command"): "a field of Kubernetes",
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
     ("restore/rehearsal/forecast.py", "volumes"): "Hetzner's block storage",

@@ -11,6 +11,8 @@ from drkit.config.sections import Target
 from tests.support.command_lines import parse
 from tests.support.runbooks import DIRECTORY, SECTIONS, Page, index, pages
 
+pytestmark = pytest.mark.slow
+
 PAGES = pages()
 
 

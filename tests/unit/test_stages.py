@@ -12,6 +12,8 @@ import pytest
 
 from tests.support import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def run_pytest(directory: Path, source: str, *options: str) -> tuple[int, list[str]]:
     """Return the exit code and the names of the tests that passed."""

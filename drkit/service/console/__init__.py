@@ -2,7 +2,7 @@
 
 ::
 
-    browser ── server/ ── requests/ ──> console_worker.py ── vaults, cluster, records
+    browser ── server/ ── requests/ ──> worker.py ── vaults, cluster, records
               (confined) <── answers/ ──  (has the keys)
 
 The *web process* (``server/``) has no key. For each page it leaves typed requests in the ``Mailbox``, and at once

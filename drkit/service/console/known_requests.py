@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from drkit.service.console.console_request import ConsoleRequest
 from drkit.service.console.pages.application import ShowApplication
 from drkit.service.console.pages.banners import ListRunningRestores, ProbeCluster
 from drkit.service.console.pages.browse import DiffPoints, FindItems, ListItems, ListPoints, ShowItem
@@ -17,6 +16,7 @@ from drkit.service.console.pages.plan import ListChoices, PlanRestore
 from drkit.service.console.pages.reports import ListRunbooks, ShowAudit, ShowRunbook, ShowStatus
 from drkit.service.console.pages.restores import ListRestores, ShowRestore
 from drkit.service.console.pages.time_line import ShowTimeLine
+from drkit.service.console.request import ConsoleRequest
 
 _REQUESTS: Final[tuple[type[ConsoleRequest[Any]], ...]] = (
     # Every page

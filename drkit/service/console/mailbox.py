@@ -36,7 +36,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask, mask_document
 from drkit.common.values import from_document, to_document
-from drkit.service.console.console_request import ConsoleRequest, R
+from drkit.service.console.request import ConsoleRequest, R
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 
 _MAX_REQUEST_BYTES = 64 * 1024

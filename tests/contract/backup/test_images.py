@@ -35,6 +35,8 @@ from tests.support.vault.engines import run_backup, site_of
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.volume_site import NODES
 
+pytestmark = pytest.mark.slow
+
 SHOP, ADMIN, PAUSE = (f"registry.example/{name}:1" for name in ("shop", "admin", "pause"))
 BASE = {"libc": b"common"}
 DIGEST = "sha256:" + "0" * 64

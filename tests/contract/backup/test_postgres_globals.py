@@ -11,6 +11,8 @@ from drkit.sources.postgres.dsn_databases import GlobalsSource
 from drkit_lab.postgres import LabPostgres
 from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def unprivileged_user(postgres: LabPostgres) -> Iterator[str]:

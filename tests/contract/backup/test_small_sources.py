@@ -35,6 +35,8 @@ from tests.support.vault.engines import run_backup, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.several_vaults import LARGE, Source, Vaults
 
+pytestmark = pytest.mark.slow
+
 
 class ScriptedSource(Source):
     """A source whose content is written by a function."""

@@ -21,6 +21,8 @@ from tests.support.vault.engines import run_backup, site_of, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.several_vaults import BOTH, Source, Vaults
 
+pytestmark = pytest.mark.slow
+
 PERIOD = timedelta(days=10)
 POINTS = 12
 """More than there are runs in a period: one point a night is not enough."""

@@ -27,6 +27,8 @@ from drkit.vault.site import open_site
 from tests.support.builders import NOON
 from tests.support.chart import COMPONENTS, EVERY_OPTION, HOST_KEY, REQUIRED, Installation, as_component, render, vault
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installation:
@@ -140,7 +142,6 @@ def test_no_secret_is_collected_without_a_recovery_key(machine: Installation) ->
         machine.collect()
 
 
-@pytest.mark.slow
 def test_pods_check_the_sealed_configuration_and_add_to_it(
     machine: Installation, monkeypatch: pytest.MonkeyPatch
 ) -> None:

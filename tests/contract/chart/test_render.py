@@ -38,6 +38,8 @@ from tests.support.kube.api_server import NAMESPACES, memory_api
 from tests.support.kube.kubeconfigs import kubeconfig
 from tools import chart
 
+pytestmark = pytest.mark.slow
+
 HELMS = pytest.mark.parametrize("version", [HELM_VERSION, pytest.param(HELM_3, marks=pytest.mark.slow)])
 _JOBS = ("copies", "prune", "verify", "verify_deep", "reap", "drills")
 _SECTIONS = ("copies", "databases", "volumes", "patches", "failover", "health", "targets")
@@ -94,7 +96,6 @@ def test_objects_match_the_kubernetes_schemas(variant: str) -> None:
         kubernetes_validate.validate(obj, "1.34", strict=True)
 
 
-@pytest.mark.slow
 def test_helm_3_renders_the_same_objects() -> None:
     assert render(EVERY_OPTION, HELM_3).objects == render().objects
 

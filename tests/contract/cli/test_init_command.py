@@ -20,6 +20,8 @@ from tests.support.hetzner import hetzner_stub
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 
+pytestmark = pytest.mark.slow
+
 NODES = resource("nodes", "Node", namespaced=False)
 INGRESSES = resource("ingresses", "Ingress", "networking.k8s.io")
 CLUSTERS = resource("clusters", "Cluster", "postgresql.cnpg.io")

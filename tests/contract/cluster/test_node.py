@@ -21,6 +21,8 @@ from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, s
 from tests.support.processes import command_line, descendants
 from tests.support.ssh_logins import USER, failure, host_ssh_settings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[BorgServer]:

@@ -19,6 +19,8 @@ from drkit.sources.commands.presets import PRESETS
 from tests.support.processes import command_line, descendants
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 # Like PID 1, it inherits orphans. It reaps none, and shares the program's process group.
 _INIT = """import ctypes, os, subprocess, sys
 assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0

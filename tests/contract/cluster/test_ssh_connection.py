@@ -29,6 +29,8 @@ from tests.support.processes import descendants
 from tests.support.ssh_logins import failure, new_node
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def host() -> Iterator[BorgServer]:

@@ -20,6 +20,8 @@ from tests.support.hetzner.old_cluster import (
 )
 from tests.support.hetzner.restore_steps import APEX, hetzner, run_restore_steps
 
+pytestmark = pytest.mark.slow
+
 
 def test_lost_response_creates_no_duplicates(api: HetznerStandIn, provider: HetznerProvider) -> None:
     document = create_old_cluster(api)

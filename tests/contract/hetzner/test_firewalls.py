@@ -34,6 +34,8 @@ from tests.support.k3s import hetzner_k3s
 from tests.support.restore.planning import machine_plan
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_config, make_plan
 
+pytestmark = pytest.mark.slow
+
 ADMIN = "203.0.113.7/32"
 INTERNAL_PORTS = (6443, 10250, 2379, 2380)
 

@@ -25,6 +25,8 @@ from tests.support.hetzner.old_cluster import (
 from tests.support.hetzner.restore_steps import run_restore_steps
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def test_existing_resources_are_adopted(
     api: HetznerStandIn, provider: HetznerProvider, machines: MemoryBackend

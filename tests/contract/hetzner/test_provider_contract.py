@@ -10,6 +10,8 @@ from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import create_old_cluster, delete_resources, requested_resources
 from tests.support.hetzner.restore_steps import APEX
 
+pytestmark = pytest.mark.slow
+
 
 class TestHetznerBesideTheOldCluster(ProviderSuite):
     """The old cluster's servers still exist."""

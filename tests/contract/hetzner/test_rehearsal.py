@@ -32,6 +32,8 @@ from tests.support.hetzner.resources import CONFIG
 from tests.support.http_sink import Sink, sink
 from tests.support.restore.step_runner import make_plan, summary_of, write_journal
 
+pytestmark = pytest.mark.slow
+
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 

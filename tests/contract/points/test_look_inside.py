@@ -17,8 +17,8 @@ from drkit.cli.main import app
 from drkit.cluster.kube.resources import SECRETS
 from drkit.common import state
 from drkit.common.progress import PlainReporter
-from drkit.service.console.console_request import ConsoleCall
 from drkit.service.console.pages.browse import ListItems
+from drkit.service.console.request import ConsoleCall
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import LIST_VERBS

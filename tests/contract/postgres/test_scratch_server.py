@@ -24,6 +24,8 @@ from drkit.sources.postgres.verify_dump import create_scratch_database
 from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.schemas import SMALL_SCHEMA
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[[], AbstractContextManager[ScratchServer]]
 
 

@@ -30,6 +30,8 @@ from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, run_sql, sql_server
 from tests.support.restore.step_runner import MANIFESTS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def pod(tmp_path: Path) -> Iterator[CommandPod]:

@@ -13,6 +13,8 @@ from tests.support.k3s.installations import DATASTORES, ENDPOINT, ETCD, INSTALLA
 from tests.support.k3s.rewritten_files import NETWORK, NEW
 from tests.support.restore.simulated_restore import TOKEN, Node, Restored, simulate_restore, topology
 
+pytestmark = pytest.mark.slow
+
 MODES = ("etcd", "manifests")
 PASSWORD = k3s.token_password(TOKEN)
 ROWS = [(name, datastore) for name, row in INSTALLATIONS.items() for datastore in row.datastores]

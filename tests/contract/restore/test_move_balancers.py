@@ -31,6 +31,8 @@ from tests.support.hetzner.old_cluster import WORKERS, RecordingReporter, client
 from tests.support.hollow.servers import hollow_network
 from tests.support.kube.api_server import memory_api, resource
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def machines() -> MemoryBackend:
@@ -190,7 +192,6 @@ def test_only_what_worked_at_the_backup_is_awaited(
     assert "for load balancer k3s-lb to find the new nodes healthy" in waiting
 
 
-@pytest.mark.slow
 def test_a_floating_ip_is_assigned_and_configured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
     ssh = SshConfig(user="root", key=tmp_path / ".ssh/id_ed25519", known_hosts=tmp_path / ".ssh/known_hosts")

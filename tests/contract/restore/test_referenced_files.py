@@ -23,6 +23,8 @@ from tests.support.restore.planning import make_backup, reference_sources, resol
 from tests.support.restore.step_runner import StepRunner
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
+pytestmark = pytest.mark.slow
+
 FILE = "/srv/own/file"
 AGENT_ETC = "/var/lib/rancher/k3s/agent/etc"
 TEMPLATE = f"{AGENT_ETC}/containerd/config-v3.toml.tmpl"

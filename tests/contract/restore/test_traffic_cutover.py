@@ -35,6 +35,8 @@ from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import FakeStep, summary_of, write_journal
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def machines() -> MemoryBackend:

@@ -16,6 +16,8 @@ from drkit.config.loader import load_config
 from drkit.service.schedule import install_service
 from drkit.service.schedule.systemd_unit import Installation, render_unit
 
+pytestmark = pytest.mark.slow
+
 SYSTEMCTL = """#!/bin/sh
 cd "$(dirname "$0")" && [ "$1" = restart ] || exit 0
 setsid env $(sed -n 's/^Environment=//p' "$2") $(sed -n 's/^ExecStart=//p' "$2") >log 2>&1 &

@@ -43,6 +43,8 @@ from tests.support.security.restores import project, website
 from tests.support.traffic.public_dns import PublicDns
 from tests.support.traffic.route_objects import TUNNEL, ingress, ready_pod, routes_of
 
+pytestmark = pytest.mark.slow
+
 SHOP = "shop.example.com"
 MAIL = "mail.example.com"
 WIKI = "wiki.example.com"

@@ -12,6 +12,8 @@ from drkit.vault.base import StoredArchive, Vault
 from tests.support.sizes import beyond_buffers, incompressible
 from tests.support.streams import name, read, stream
 
+pytestmark = pytest.mark.slow
+
 
 def _store(vault: Vault, archive: str, content: bytes = b"content", comment: str = "") -> StoredArchive:
     with stream(content) as source_stream:
@@ -109,7 +111,6 @@ def test_prefetching_changes_no_result_and_leaves_no_lock(vault: Vault) -> None:
     vault.delete([name(45), name(46)])
 
 
-@pytest.mark.slow
 def test_reads_that_stand_still_block_no_write_and_continue(vault: Vault) -> None:
     content = incompressible(beyond_buffers())
     _store(vault, name(48), content)

@@ -26,6 +26,8 @@ from tests.support.node_runtime import NodeWithPrograms, shared_runtime
 from tests.support.ssh_logins import host_ssh_settings
 from tests.support.volume_site import VolumeSite, create_unusual_files, mounted, snapshot
 
+pytestmark = pytest.mark.slow
+
 Ensure = Callable[[], Path]
 _MODULES = "borg.archiver, ctypes, fcntl, resource, select, socket, sqlite3, subprocess, tempfile"
 

@@ -23,6 +23,8 @@ from drkit.sources.volumes.agent.sqlite_snapshot import LiveDatabase, NoCopy
 from tests.support.busy_applications import writing
 from tests.support.volume_site import VolumeSite, contents, settle, volume_site
 
+pytestmark = pytest.mark.slow
+
 CONTROLLER = cast("Any", SimpleNamespace(steps=0))
 WAL = "PRAGMA journal_mode = WAL;"
 ACCOUNTS = """
@@ -220,7 +222,6 @@ def test_every_backup_of_a_busy_database_is_sound(
     record_property("longest_write_seconds", application["longest"])
 
 
-@pytest.mark.slow
 def test_commit_to_the_log_alone_is_backed_up_and_comes_back_with_the_files_metadata(relayed: VolumeSite) -> None:
     site = relayed
     path = site.root / "db"
@@ -246,7 +247,6 @@ def test_commit_to_the_log_alone_is_backed_up_and_comes_back_with_the_files_meta
     assert count_accounts(path) == 6
 
 
-@pytest.mark.slow
 def test_running_application_cannot_write_its_log_into_the_restored_file(site: VolumeSite) -> None:
     crash_after(site.root / "db", ACCOUNTS.format(rows=5) + WAL)
     site.back_up()
@@ -259,7 +259,6 @@ def test_running_application_cannot_write_its_log_into_the_restored_file(site: V
     assert count_accounts(site.root / "db") == 5
 
 
-@pytest.mark.slow
 def test_damaged_database_fails_the_verification_and_one_without_a_copy_keeps_its_logs(site: VolumeSite) -> None:
     for name in ("damaged", "crashed"):
         crash_after(site.root / name, ACCOUNTS.format(rows=300))

@@ -20,6 +20,8 @@ from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 _RUNS = 600
 _LATEST_SECONDS = 0.003
 """The longest delay between end of input and the signal. The shell has exited by then."""

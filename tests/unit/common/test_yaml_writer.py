@@ -14,6 +14,8 @@ from ruamel.yaml import YAML
 
 from drkit.common.yaml_writer import dump_yaml
 
+pytestmark = pytest.mark.slow
+
 _AMBIGUOUS = [
     *("no", "No", "NO", "y", "Y", "n", "on", "off", "yes", "true", "True", "false", "null", "Null", "~", "", " ", "\t"),
     *("1e3", "1E3", "1e+3", "1_000", "0x10", "0o17", "017", "0b1", "12:30", "190:20:30", ".5", "1.", ".inf", ".NaN"),

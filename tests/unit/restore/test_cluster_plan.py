@@ -34,6 +34,8 @@ from tests.support.restore.planning import (
 )
 from tests.support.restore.step_runner import ETCD, MANIFESTS, PARTIAL, make_plan, write_journal
 
+pytestmark = pytest.mark.slow
+
 OTHER_SOURCES = ("database/billing", "database/crm", "globals/billing", "volumes/a/uploads", "volumes/a/cache")
 
 HEALTH = HealthUrl(url="https://docfast.dev/health")

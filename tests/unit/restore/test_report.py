@@ -36,6 +36,8 @@ from tests.support.builders import NOON
 from tests.support.restore.planning import config, reference_plan
 from tests.support.restore.step_runner import RESTORE_ID, FakeStep
 
+pytestmark = pytest.mark.slow
+
 EVIL = "load <script>alert(1)</script>&\x1b[2J"
 _SECONDS = {"server": 31.0, "load": 42.0, "k3s": 12.0, "datastore": 9.0}
 

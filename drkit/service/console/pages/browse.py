@@ -17,7 +17,7 @@ from drkit.backup.browse.inspect_points import describe_state
 from drkit.backup.browse.read_backup import PrintedItem, find_backup, format_item, read_backup
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest, Name
+from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.sources.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import kind_of, list_items, reads_to_list
 from drkit.sources.objects.kind import Manifests

@@ -21,7 +21,7 @@ from drkit.availability.drill.report.verdict_text import series_label
 from drkit.availability.drill.verdict import Verdict
 from drkit.common.errors import NoSuchPoint
 from drkit.common.values import Value
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest, Name
+from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 
 _MAX_RUNS_IN_OVERVIEW = 30
 _MAX_RUNS_ON_SCENARIO_PAGE = 90

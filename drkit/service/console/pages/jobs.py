@@ -16,7 +16,7 @@ from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.common.progress import LOG_FORMAT_VARIABLE
 from drkit.common.values import Value
 from drkit.config.model import Config
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest, Name
+from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.service.in_cluster.chart_release import ChartRelease, job_component
 from drkit.service.schedule.job_logs import JobLog, JobLogs
 from drkit.service.schedule.job_queue import JobQueue

@@ -21,8 +21,8 @@ from drkit.common.text_format import printable
 from drkit.common.values import Timestamp, Value
 from drkit.restore.run import preview_restore
 from drkit.restore.undo.run import UndoPreview, preview_undo, selects_table
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest, Name
 from drkit.service.console.pages.browse import has_tables, list_backups
+from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.sources.kinds import kind_of, list_items
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import LATEST, RestoreRequest

@@ -13,7 +13,7 @@ from drkit.availability.audit.runbook_pages import FilledPage, list_runbooks, re
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.values import Value
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest, Name
+from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.run import read_status
 

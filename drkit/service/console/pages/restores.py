@@ -17,7 +17,7 @@ from drkit.common.values import Timestamp, Value
 from drkit.restore.listing import ListedRestore, RestoreState, list_restores
 from drkit.restore.previous_runs import read_restore
 from drkit.restore.report import RestoreReport, build_report
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest, Name
+from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory
 from drkit.steps.restore_summaries import RunStatus, journal_paths
 

@@ -23,8 +23,8 @@ from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
 from drkit.config.sections import SOURCE_GROUPS
 from drkit.restore.listing import ListedRestore, RestoreState, list_restores
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest
 from drkit.service.console.pages.drills import read_runs
+from drkit.service.console.request import ConsoleCall, ConsoleRequest
 from drkit.sources.interfaces.continuous_archive import ContinuousStatus
 from drkit.sources.kinds import read_continuous_status
 from drkit.steps.restore_summaries import journal_paths

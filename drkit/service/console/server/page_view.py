@@ -13,9 +13,9 @@ from zoneinfo import ZoneInfo
 
 from drkit.common.findings import Finding
 from drkit.common.pages import Banner, PageFrame, link, render_page
-from drkit.service.console.console_request import ConsoleRequest, R
 from drkit.service.console.mailbox import Answer, Mailbox
 from drkit.service.console.pages.banners import ListRunningRestores, ProbeCluster
+from drkit.service.console.request import ConsoleRequest, R
 from drkit.service.status.facts import ClusterHealth
 
 _QUIET_AGE = timedelta(seconds=15)

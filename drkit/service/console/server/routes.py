@@ -24,7 +24,6 @@ from drkit.common.pages import read_asset, render_page
 from drkit.common.user_time import parse_user_time
 from drkit.restore import report_output
 from drkit.restore.rehearsal.report import render_report as render_rehearsal_report
-from drkit.service.console.console_request import ConsoleRequest
 from drkit.service.console.pages.application import ShowApplication
 from drkit.service.console.pages.browse import PAGE_SIZE, DiffPoints, FindItems, ListItems, ListPoints, ShowItem
 from drkit.service.console.pages.drills import ListDrills, ShowDrill
@@ -33,6 +32,7 @@ from drkit.service.console.pages.plan import ListChoices, PlanRestore
 from drkit.service.console.pages.reports import ListRunbooks, ShowAudit, ShowRunbook, ShowStatus
 from drkit.service.console.pages.restores import ListRestores, ShowRestore
 from drkit.service.console.pages.time_line import LANES, ShowTimeLine
+from drkit.service.console.request import ConsoleRequest
 from drkit.service.console.server.page_view import PageView
 from drkit.service.status.overview import describe_last_test, describe_loss
 from drkit.service.status.report import render_status_html

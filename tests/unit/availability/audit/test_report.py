@@ -31,6 +31,8 @@ from tests.support.audit.cluster_changes import add_objects
 from tests.support.audit.reference_cluster import NOW, Objects, hardened, node, snapshot, workload
 from tests.support.audit.rule_violations import CASES
 
+pytestmark = pytest.mark.slow
+
 
 def nodes(*replacements: dict[str, Any]) -> Callable[[Objects], None]:
     return lambda listed: listed.update(nodes=list(replacements))

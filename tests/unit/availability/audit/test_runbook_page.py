@@ -29,6 +29,8 @@ from tests.support import ROOT
 from tests.support.builders import point, source
 from tests.support.html_checks import self_contained
 
+pytestmark = pytest.mark.slow
+
 PAGES = {runbook.situation: runbook for runbook in load_pages()}
 CONFIG = """\
 cluster:

@@ -24,7 +24,7 @@ from tests.support.drill import example
 CUSTOM_SCENARIO = "title: Mine\nprobes: [{kind: http}]\nfaults: [{fault: drain, on: {node: worker}}]\n"
 
 
-pytestmark = pytest.mark.usefixtures("isolated_home")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("isolated_home")]
 
 
 def _run_list(*args: str, status: int = 0) -> str:

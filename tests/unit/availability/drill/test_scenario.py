@@ -43,6 +43,8 @@ from drkit.common.bundled_files import bundled_dir
 from drkit.common.errors import ConfigurationError, UsageError
 from tools import scenario_schema
 
+pytestmark = pytest.mark.slow
+
 PROBES = "title: t\nprobes:\n  - {kind: sql-write, window: 15s}\n"
 FAULT = "faults: [{fault: drain, on: {node: worker}}]\n"
 MINIMAL = PROBES + FAULT

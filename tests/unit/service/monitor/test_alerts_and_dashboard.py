@@ -25,6 +25,8 @@ from tests.support.monitor.metrics import sample_status
 from tests.support.prometheus import program
 from tests.support.runbooks import ALERTS, SECTIONS, Page, index, pages
 
+pytestmark = pytest.mark.slow
+
 MONITORING = ROOT / "monitoring"
 RULES = yaml.safe_load((MONITORING / "rules.yml").read_text(encoding="utf-8"))["groups"][0]["rules"]
 ALERT_RULES = [rule for rule in RULES if "alert" in rule]

@@ -26,6 +26,8 @@ from tests.support.resource_usage import current_usage
 from tests.support.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 

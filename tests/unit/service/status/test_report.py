@@ -16,6 +16,8 @@ from tests.support import html_checks
 from tests.support.builders import NOON, point, source
 from tests.support.monitor.facts import EVIL, GOOD_POINT, make_facts
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("kind", "method"), [("database", "restored"), ("manifests", "read"), ("datastore", "read")])
 def test_only_what_was_loaded_into_a_server_is_called_restored(kind: str, method: str) -> None:

@@ -31,6 +31,8 @@ from tests.support.kube import manifest_export
 from tests.support.kube.api_server import CONFIG_MAPS, LIST_VERBS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.manifest_export import Exported
 
+pytestmark = pytest.mark.slow
+
 SECRETS = resource("secrets", "Secret")
 ROLES = resource("clusterroles", "ClusterRole", "rbac.authorization.k8s.io", namespaced=False)
 

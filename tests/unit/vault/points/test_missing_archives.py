@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +26,8 @@ from drkit.vault.points.missing_archives import (
 from tests.support.builders import NOON, point_id
 from tests.support.vault.retention import only_periods
 from tests.support.vault.vault_listings import VERIFIER, Vaults
+
+pytestmark = pytest.mark.slow
 
 BOTH = ("cluster", "databases")
 HOUR = timedelta(hours=1)

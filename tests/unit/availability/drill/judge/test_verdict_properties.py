@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from datetime import UTC, datetime
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -32,6 +33,8 @@ from drkit.availability.drill.resolved_scenario import (
 from drkit.availability.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
 from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, WORKER, RecordBuilder
 from tests.support.drill.record_edits import fail_requests
+
+pytestmark = pytest.mark.slow
 
 _SEVERITY = (PASSED, EXCEEDED, INVALID, LOST)
 _EVENTS = (

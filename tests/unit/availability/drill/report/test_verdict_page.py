@@ -17,6 +17,8 @@ from tests.support import html_checks
 from tests.support.drill import example
 from tests.support.html_checks import EVIL
 
+pytestmark = pytest.mark.slow
+
 
 def _charts(verdict: Verdict) -> tuple[str, str]:
     page = verdict_page.render_verdict_page(verdict, example.entries())

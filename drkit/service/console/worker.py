@@ -13,10 +13,10 @@ from typing import Any
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.progress import unexpected_error
-from drkit.service.console.console_request import ConsoleCall, ConsoleRequest
 from drkit.service.console.known_requests import KNOWN_REQUESTS
 from drkit.service.console.mailbox import Mailbox
 from drkit.service.console.pages.jobs import has_running_jobs
+from drkit.service.console.request import ConsoleCall, ConsoleRequest
 
 _IDLE_SECONDS = 120.0
 _POLL_SECONDS = 0.05
