@@ -15,9 +15,7 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import printable, printable_message
 from drkit.service.status.report import render_applications
-from drkit.setup.discover import (
-    DiscoveredCluster,
-)
+from drkit.setup.discover import DiscoveredCluster
 from drkit.setup.run import InitResult
 
 

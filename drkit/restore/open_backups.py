@@ -15,9 +15,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from drkit.backup.prune.run import RESUME_PERIOD
-from drkit.cluster.topology import (
-    ClusterTopology,
-)
+from drkit.cluster.topology import ClusterTopology
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
 from drkit.config.model import Config

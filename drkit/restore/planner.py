@@ -36,9 +36,7 @@ from drkit.steps.plan_findings import PlanCode, messages_of, with_code
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
 from drkit.steps.survey import NO_SURVEY, Survey
-from drkit.vault.points.selection import (
-    SelectedSource,
-)
+from drkit.vault.points.selection import SelectedSource
 
 _log = logging.getLogger(__name__)
 

@@ -36,10 +36,7 @@ from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
 from drkit.common.values import Ref, Value
 from drkit.config.sections import SshConfig
-from drkit.setup.hetzner_project import (
-    DiscoveredProject,
-    match_project,
-)
+from drkit.setup.hetzner_project import DiscoveredProject, match_project
 from drkit.target.providers.hetzner import project
 from drkit.target.traffic.routes import HostRoute, front_page_urls, read_routes
 

@@ -7,9 +7,7 @@ from pathlib import Path
 
 from drkit.common.config_location import config_candidates, find_config, user_config_directory
 from drkit.setup.complete_config import SetupChoices
-from drkit.setup.discover import (
-    InitOptions,
-)
+from drkit.setup.discover import InitOptions
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -30,13 +30,7 @@ from drkit.setup.chart.values import enable_chart
 from drkit.setup.complete_config import find_unused_location, relocate_vaults
 from drkit.setup.config_file import OTHER_SETUP_HINT
 from drkit.setup.dialog import Dialog
-from drkit.setup.discover import (
-    NO_TOKEN,
-    PLACEHOLDER_VAULT_URL,
-    TOKEN_VARIABLE,
-    DiscoveredCluster,
-    discover_cluster,
-)
+from drkit.setup.discover import NO_TOKEN, PLACEHOLDER_VAULT_URL, TOKEN_VARIABLE, DiscoveredCluster, discover_cluster
 from drkit.setup.lock import lock_setup
 from drkit.setup.offer_rehearsals import offer_rehearsals
 from drkit.setup.offer_undeletable_copy import offer_undeletable_copy

@@ -22,9 +22,7 @@ from typing import Annotated, Any, ClassVar, TypeVar, cast
 
 from pydantic import PlainSerializer, PlainValidator, computed_field
 
-from drkit.cluster.topology import (
-    ClusterTopology,
-)
+from drkit.cluster.topology import ClusterTopology
 from drkit.common.errors import DrkitError, NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task

@@ -12,9 +12,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.topology import (
-    ClusterTopology,
-)
+from drkit.cluster.topology import ClusterTopology
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import ConfigurationError, NodeUnreachable, PreflightFailed
 from drkit.common.process import DeadlineExceeded

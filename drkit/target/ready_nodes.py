@@ -7,11 +7,7 @@ from operator import not_
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import (
-    KubeApi,
-    Object,
-    list_with_kind,
-)
+from drkit.cluster.kube.api import KubeApi, Object, list_with_kind
 from drkit.cluster.kube.resources import NODES
 from drkit.common.errors import KubeUnreachable, RestoreFailed
 from drkit.common.waiting import poll
@@ -19,8 +15,6 @@ from drkit.common.waiting import poll
 NODE_READY_SECONDS = 600.0
 """Includes the time to pull the images of the network plugin."""
 _POLL_SECONDS: Final = 1.0
-
-
 _NO_NETWORK: Final = "container runtime network not ready"
 """The kubelet's message while the pod network is missing."""
 

@@ -10,10 +10,7 @@ import pytest
 from drkit.common.errors import NoRepository, VerificationFailed
 from drkit.sources.postgres.wal.archive import WalArchive
 from drkit.sources.postgres.wal.archiver import WalArchiver
-from drkit.sources.postgres.wal.windows import (
-    marks_of,
-    split_chains,
-)
+from drkit.sources.postgres.wal.windows import marks_of, split_chains
 from drkit.vault.borg import open_vaults
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.waiting import until

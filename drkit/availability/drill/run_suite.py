@@ -42,12 +42,7 @@ from drkit.availability.drill.report.verdict_text import verdict_headline
 from drkit.availability.drill.resolved_scenario import drill_name
 from drkit.availability.drill.revert import lock_drills, recover_api, require_clean
 from drkit.availability.drill.run import run_drill
-from drkit.availability.drill.scenario_files import (
-    ScenarioFile,
-    find_scenario,
-    load_scenarios,
-    load_suite,
-)
+from drkit.availability.drill.scenario_files import ScenarioFile, find_scenario, load_scenarios, load_suite
 from drkit.availability.drill.scenario_model import Scenario
 from drkit.availability.drill.snapshot import ClusterSnapshot, find_postgres
 from drkit.availability.drill.target_cluster import DrillCluster, open_target_cluster

@@ -6,6 +6,9 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.views.base import api_resource
 
+TypedObject = tuple[Resource, Object]
+KUBE_SYSTEM = "kube-system"
+
 CLAIMS = api_resource("v1", "persistentvolumeclaims", "PersistentVolumeClaim")
 VOLUMES = api_resource("v1", "persistentvolumes", "PersistentVolume", namespaced=False)
 NODES = api_resource("v1", "nodes", "Node", namespaced=False)
@@ -19,8 +22,6 @@ CSI_NODES = api_resource("storage.k8s.io/v1", "csinodes", "CSINode", namespaced=
 CLUSTERS = api_resource("postgresql.cnpg.io/v1", "clusters", "Cluster")
 POOLERS = api_resource("postgresql.cnpg.io/v1", "poolers", "Pooler")
 STATEFUL_SETS = api_resource("apps/v1", "statefulsets", "StatefulSet")
-
-
 WORKLOADS = (
     api_resource("apps/v1", "deployments", "Deployment"),
     api_resource("apps/v1", "replicasets", "ReplicaSet"),
@@ -39,6 +40,3 @@ def describe_object(kind: Resource, obj: Object) -> str:
 def path_of(kind: Resource, obj: Object) -> str:
     """Return the API path, such as ``/apis/apps/v1/namespaces/shop/deployments/web``."""
     return kind.object_path(*fields.namespaced_name(obj))
-
-
-TypedObject = tuple[Resource, Object]

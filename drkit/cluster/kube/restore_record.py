@@ -10,10 +10,13 @@ from __future__ import annotations
 import logging
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.kube.api import KubeClient, Object
+from drkit.cluster.kube.resources import CONFIG_MAPS, KUBE_SYSTEM
 from drkit.cluster.kube.restorable import RESTORE_RECORD
 from drkit.common.errors import KubeRefused
 
+RESTORE_RECORD_PATH = CONFIG_MAPS.object_path(KUBE_SYSTEM, RESTORE_RECORD)
+"""The ConfigMap that records which restore created the cluster."""
 REHEARSAL_KEY = "rehearsal"
 """Is in the record of a rehearsal that was rebuilt from the datastore, and so has the UIDs of the live cluster."""
 
@@ -57,3 +60,13 @@ def read_restore_id(kube: KubeClient) -> str:
 
         _log.info("assuming that no restore built this cluster: reading its record failed with status %s", error.status)
         return ""
+
+
+def build_restore_record(restore_id: str, name: str = RESTORE_RECORD, **data: str) -> Object:
+    """Return a ConfigMap in kube-system that names a restore. By default it is the one at ``RESTORE_RECORD_PATH``."""
+    return {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"namespace": KUBE_SYSTEM, "name": name},
+        "data": {"restore": restore_id, **data},
+    }

@@ -20,12 +20,7 @@ from typing import Any, Final
 from drkit.cluster.kube.api import KubeApi, Object, list_items
 from drkit.cluster.nodes.base import Node, WatchedNode, WatchedProcess, as_root, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.topology import (
-    MachineFacts,
-    RecordedDisk,
-    RecordedInterface,
-    RecordedNode,
-)
+from drkit.cluster.topology import MachineFacts, RecordedDisk, RecordedInterface, RecordedNode
 from drkit.cluster.views.nodes import INTERNAL_IP, NodeAddress, NodeView
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, NodeUnreachable, SourceFailed

@@ -36,11 +36,7 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.health_urls import HealthEndpoint
 from drkit.cluster.nodes.inventory import merge_members
-from drkit.cluster.topology import (
-    ClusterTopology,
-    RecordedNode,
-    hetzner_resources,
-)
+from drkit.cluster.topology import ClusterTopology, RecordedNode, hetzner_resources
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.text_format import join_host_port
 from drkit.config.sections import ClusterConfig

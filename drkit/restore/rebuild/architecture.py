@@ -10,9 +10,7 @@ import logging
 from collections.abc import Mapping
 
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.topology import (
-    ClusterTopology,
-)
+from drkit.cluster.topology import ClusterTopology
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.steps.base import RestoreContext

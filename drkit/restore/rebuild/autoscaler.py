@@ -18,9 +18,7 @@ from collections.abc import Callable, Sequence
 from drkit.cluster import k3s, node_pools
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
-from drkit.cluster.topology import (
-    recorded_pools,
-)
+from drkit.cluster.topology import recorded_pools
 from drkit.cluster.views.data import ConfigMapView, SecretView
 from drkit.cluster.views.workloads import DeploymentView
 from drkit.common.errors import KubeRefused

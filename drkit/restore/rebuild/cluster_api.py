@@ -8,14 +8,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
-from drkit.cluster.kube.api import (
-    KubeApi,
-    Operation,
-    get_if_exists,
-    list_with_kind,
-    patch_if_exists,
-    perform_operation,
-)
+from drkit.cluster.kube.api import KubeApi, Operation, get_if_exists, list_with_kind, patch_if_exists, perform_operation
 from drkit.cluster.kube.resources import CLAIMS, NODES
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.restore.rebuild import stale_objects

@@ -24,9 +24,7 @@ from urllib.parse import urlsplit
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.topology import (
-    hetzner_resources,
-)
+from drkit.cluster.topology import hetzner_resources
 from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated, printable

@@ -23,9 +23,7 @@ from typing import NamedTuple
 from drkit.cluster import node_pools
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.fields import parse_version
-from drkit.cluster.topology import (
-    recorded_pools,
-)
+from drkit.cluster.topology import recorded_pools
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.config.sections import Server

@@ -18,12 +18,7 @@ from drkit.cluster import k3s
 from drkit.cluster.addons import OWNED_MANIFEST_PREFIX
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.datastore_type import bootstrap_key_for
-from drkit.cluster.topology import (
-    ClusterTopology,
-    RecordedNode,
-    recorded_facts,
-    recorded_node,
-)
+from drkit.cluster.topology import ClusterTopology, RecordedNode, recorded_facts, recorded_node
 from drkit.common.errors import WrongKey
 from drkit.common.redaction import register_secret
 from drkit.restore.rebuild.cni_settings import interface_replacer, rewrite_manifest_file

@@ -21,10 +21,7 @@ from ipaddress import ip_address
 from drkit.cluster import k3s
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.topology import (
-    ClusterTopology,
-    host_addresses,
-)
+from drkit.cluster.topology import ClusterTopology, host_addresses
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.config import secrets
 from drkit.restore.rebuild import install_k3s

@@ -11,11 +11,7 @@ from typing import Any
 
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.topology import (
-    ClusterTopology,
-    recorded_facts,
-    recorded_node,
-)
+from drkit.cluster.topology import ClusterTopology, recorded_facts, recorded_node
 from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for

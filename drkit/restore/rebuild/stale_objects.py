@@ -29,6 +29,7 @@ from drkit.cluster.kube.resources import (
     CLAIMS,
     CONFIG_MAPS,
     CSI_NODES,
+    KUBE_SYSTEM,
     LEASES,
     NODES,
     PODS,
@@ -39,19 +40,14 @@ from drkit.cluster.kube.resources import (
     describe_object,
     path_of,
 )
-from drkit.cluster.kube.restorable import (
-    RESTORE_RECORD,
-    provisioner,
-    strip_generated_fields,
-)
-from drkit.cluster.kube.restore_record import REHEARSAL_KEY
+from drkit.cluster.kube.restorable import RESTORE_RECORD, provisioner, strip_generated_fields
+from drkit.cluster.kube.restore_record import REHEARSAL_KEY, RESTORE_RECORD_PATH, build_restore_record
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.workloads.claims import affinity_hostnames
 from drkit.cluster.workloads.pod_specs import controller_identity, pod_spec
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.adapt_volumes import for_local_path, is_on_node_disk, move_static_volume
 from drkit.sources.volumes.uncovered import describe_claims
-from drkit.target.restore_marks import KUBE_SYSTEM, RESTORE_RECORD_PATH, build_restore_record
 from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]

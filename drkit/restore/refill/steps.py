@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from drkit.cluster.kube.restore_record import query_restore_record
+from drkit.cluster.kube.restore_record import RESTORE_RECORD_PATH, build_restore_record, query_restore_record
 from drkit.common.errors import TargetNotEmpty
 from drkit.common.findings import Finding, Severity
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
@@ -17,7 +17,6 @@ from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.refill import UNFINISHED_KEY
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.restore_marks import RESTORE_RECORD_PATH, build_restore_record
 
 
 def plan_refill(draft: PlanDraft) -> None:

@@ -36,12 +36,7 @@ from drkit.service.monitor.alerts import (
     sanitize_line,
     select_changes,
 )
-from drkit.service.monitor.channels import (
-    AppriseServices,
-    PingClient,
-    PingSignal,
-    register_url_secrets,
-)
+from drkit.service.monitor.channels import AppriseServices, PingClient, PingSignal, register_url_secrets
 from drkit.service.monitor.deliveries import (
     NOTIFICATION,
     RETEST_SECONDS,

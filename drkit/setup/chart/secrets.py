@@ -27,14 +27,7 @@ from drkit.common.certificate_authorities import private_authorities
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.values import Value, to_document
 from drkit.config.cluster_identity import expected_uid
-from drkit.config.in_pod import (
-    AUTHORITIES_KEY,
-    RECOVERY_RECORD_KEY,
-    SETUP_KEY,
-    PodSetup,
-    secret_key,
-    write_credentials,
-)
+from drkit.config.in_pod import AUTHORITIES_KEY, RECOVERY_RECORD_KEY, SETUP_KEY, PodSetup, secret_key, write_credentials
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references

@@ -22,11 +22,7 @@ from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
 from drkit.sources.commands.secret_variables import password_variables, passwords_during_undo
-from drkit.sources.commands.workload_pod import (
-    SavePolicy,
-    WorkloadPod,
-    find_workload_pod,
-)
+from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
 from drkit.sources.commands.workload_start import (
     START_POLL_SECONDS,
     START_SECONDS,

@@ -5,7 +5,7 @@ the network plugin finds its image. This is called *staging*. The file is remove
 import it at every start and so move tags back to the backed-up images.
 
 A rebuild therefore runs ``StageImages``, starts the nodes, and then runs ``RemoveStagedImages`` and ``ImportImages``.
-A restore into a running cluster runs only ``ImportImages``.
+``restore/rebuild/stage_images.py`` has the first two. A restore into a running cluster runs only ``ImportImages``.
 """
 
 from __future__ import annotations

@@ -9,9 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import ClassVar, Protocol
 
-from drkit.cluster.topology import (
-    ClusterTopology,
-)
+from drkit.cluster.topology import ClusterTopology
 from drkit.common.values import Value
 from drkit.sources.interfaces.extraction import ExtractCall
 from drkit.steps.base import RestoreContext, Step

@@ -1,7 +1,7 @@
 """Take the inventory: find the volumes and databases, apply the exceptions, and group the result by application.
 
-The kinds of source ask ``current_inventory`` for their entries, so a backup looks at the cluster once. If it cannot
-look, the kinds keep to what the last backup has found, and those sources fail visibly instead of seeming removed.
+``discover.py`` makes the sources from ``current_inventory``, so a backup looks at the cluster once. If it cannot
+look, it keeps to what the last backup has found, and those sources fail visibly instead of seeming removed.
 """
 
 from __future__ import annotations

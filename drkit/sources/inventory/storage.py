@@ -17,13 +17,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_if_served
 from drkit.cluster.kube.resources import PODS
 from drkit.cluster.workloads.claims import CLAIMS, VOLUMES, claim_key, mounted_host_path, pod_claims
-from drkit.cluster.workloads.cluster_pods import (
-    WORKLOAD_KINDS,
-    ClusterPods,
-    expected_pods,
-    split_workload,
-    workload_of,
-)
+from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS, ClusterPods, expected_pods, split_workload, workload_of
 from drkit.cluster.workloads.pod_specs import controller_identity, list_containers, pod_template
 from drkit.common.values import Ref
 

@@ -1,4 +1,4 @@
-"""The steps with which an undo keeps what has survived the mistake. ``live_storage.py`` decides what that is."""
+"""The steps with which an undo keeps what has survived the mistake. ``restore/undo/live_storage.py`` decides what that is."""
 
 from __future__ import annotations
 
@@ -11,17 +11,8 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, patch_if_exists
 from drkit.cluster.kube.resources import PODS
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
-from drkit.cluster.workloads.claims import (
-    HOST_PATH_PREFIX,
-    VOLUMES,
-    host_path_volumes,
-)
-from drkit.cluster.workloads.cluster_pods import (
-    ClusterPods,
-    describe_workload,
-    is_on_node,
-    workload_of,
-)
+from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, VOLUMES, host_path_volumes
+from drkit.cluster.workloads.cluster_pods import ClusterPods, describe_workload, is_on_node, workload_of
 from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref

@@ -22,11 +22,7 @@ from typing import Any, NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
-from drkit.cluster.topology import (
-    ClusterTopology,
-    MachineFacts,
-    RecordedNode,
-)
+from drkit.cluster.topology import ClusterTopology, MachineFacts, RecordedNode
 from drkit.common.errors import ConfigurationError
 from drkit.config.sections import Server, Target
 from drkit.target.providers import naming

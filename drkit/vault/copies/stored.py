@@ -26,15 +26,7 @@ from drkit.common.text_format import printable
 from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.vault.copies.bucket import LockedBucket, ObjectVersion
-from drkit.vault.copies.index import (
-    INDEX,
-    PIECE_BYTES,
-    CopyIndex,
-    Piece,
-    Pieces,
-    RepositoryFiles,
-    decode_piece,
-)
+from drkit.vault.copies.index import INDEX, PIECE_BYTES, CopyIndex, Piece, Pieces, RepositoryFiles, decode_piece
 from drkit.vault.points.archive_names import slug
 from drkit.vault.points.signing import Verifier, decode_record
 

@@ -18,16 +18,7 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.state_files import Journal, StateFile
 from drkit.common.values import Timestamp, Value, to_document
-from drkit.vault.copies.index import (
-    INDEX,
-    PIECE_BYTES,
-    SUFFIX,
-    AgeRecipient,
-    CopyIndex,
-    Piece,
-    Pieces,
-    encode_piece,
-)
+from drkit.vault.copies.index import INDEX, PIECE_BYTES, SUFFIX, AgeRecipient, CopyIndex, Piece, Pieces, encode_piece
 from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.points.archive_names import new_point_id
 from drkit.vault.points.signing import Signer, encode_record

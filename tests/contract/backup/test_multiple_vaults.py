@@ -14,13 +14,7 @@ from typer.testing import CliRunner
 from drkit.backup.verify.known_problems import known_problems
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
-from drkit.common.errors import (
-    NoRepository,
-    NoSuchPoint,
-    SourceInterrupted,
-    VaultUnreachable,
-    VerificationFailed,
-)
+from drkit.common.errors import NoRepository, NoSuchPoint, SourceInterrupted, VaultUnreachable, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.vault.base import ArchiveInput, StoredArchive, VaultReader
 from drkit.vault.points.archive_names import DESCRIPTOR

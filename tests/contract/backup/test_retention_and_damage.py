@@ -17,9 +17,7 @@ from drkit.common.progress import PlainReporter
 from drkit.config.sections import RetentionPolicy
 from drkit.service.status.assess import assess_status
 from drkit.service.status.gather import gather_facts
-from drkit.service.status.model import (
-    ClusterStatus,
-)
+from drkit.service.status.model import ClusterStatus
 from tests.support.vault.engines import run_backup, run_prune, site_of, start_verification
 from tests.support.vault.retention import only_periods
 from tests.support.vault.several_vaults import Source, Vaults

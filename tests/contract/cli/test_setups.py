@@ -11,14 +11,13 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.kube.connect import connect_cluster
-from drkit.cluster.kube.restore_record import REHEARSAL_KEY
+from drkit.cluster.kube.restore_record import REHEARSAL_KEY, build_restore_record
 from drkit.common import state
 from drkit.common.errors import OtherCluster
 from drkit.config.loader import load_config, update_config
 from drkit.config.sections import ClusterConfig
 from drkit.service.schedule import install_service
 from drkit.service.schedule.systemd_unit import setup_marker
-from drkit.target.restore_marks import build_restore_record
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api
 from tests.support.site import Site
 

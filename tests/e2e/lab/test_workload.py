@@ -8,10 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.cluster_queries import (
-    cluster_status,
-    psql,
-)
+from tests.support.lab.cluster_queries import cluster_status, psql
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]

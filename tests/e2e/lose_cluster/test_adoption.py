@@ -18,13 +18,13 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.cluster.host_keys import trusted_host_keys
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
+from drkit.cluster.kube.restore_record import build_restore_record
 from drkit.common import process
 from drkit.config.loader import ABSENT, edit_config, load_config, update_config
 from drkit.restore.cutover.fencing import MovedTraffic
 from drkit.restore.report import build_report
 from drkit.setup.adoption.switch_config import revert_config, switch_config
 from drkit.steps.results import GivenUp, StepResult
-from drkit.target.restore_marks import build_restore_record
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.postgres import LabPostgres

@@ -16,14 +16,7 @@ from drkit_lab.k3s.standin_build import compile_module
 from drkit_lab.ports import free_port
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import wait_for_command
-from tests.support.lab.pod_networks import (
-    CANAL_MANIFEST,
-    CREATE_TUN,
-    TAILNET,
-    reinstall_k3s,
-    run_in,
-    ssh_addresses,
-)
+from tests.support.lab.pod_networks import CANAL_MANIFEST, CREATE_TUN, TAILNET, reinstall_k3s, run_in, ssh_addresses
 from tests.support.lab.small_clusters import (
     TARGET,
     RestoredCluster,

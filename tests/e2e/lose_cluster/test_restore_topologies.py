@@ -19,13 +19,7 @@ from tests.support.hetzner.old_cluster import RecordingReporter, power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.lost_cluster import wait_for_command
 from tests.support.lab.restored_cluster import TOKEN, connect_restored, node_address
-from tests.support.lab.small_clusters import (
-    TARGET,
-    SmallCluster,
-    find_container,
-    on_spares,
-    small_cluster,
-)
+from tests.support.lab.small_clusters import TARGET, SmallCluster, find_container, on_spares, small_cluster
 from tests.support.site import Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]

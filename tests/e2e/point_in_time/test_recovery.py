@@ -29,9 +29,7 @@ from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now
 from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.spool import WalSpool
-from drkit.sources.postgres.wal.windows import (
-    recovery_windows,
-)
+from drkit.sources.postgres.wal.windows import recovery_windows
 from drkit.vault.borg import open_vaults
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.site import finish

@@ -19,10 +19,7 @@ from drkit.sources.postgres.wal.archiver import archive_now
 from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.verification import choose_time, compare_with_dump, verify_time
-from drkit.sources.postgres.wal.windows import (
-    RecoveryWindow,
-    recovery_windows,
-)
+from drkit.sources.postgres.wal.windows import RecoveryWindow, recovery_windows
 from tests.support.postgres.archived_server import Shop, shop
 
 pytestmark = pytest.mark.slow

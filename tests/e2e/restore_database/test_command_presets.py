@@ -16,13 +16,7 @@ from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.packages import ensure_conda_environment
 from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
-from tests.support.kube.database_servers import (
-    PASSWORD,
-    mongo_server,
-    server,
-    sql_server,
-    use_programs,
-)
+from tests.support.kube.database_servers import PASSWORD, mongo_server, server, sql_server, use_programs
 from tests.support.restore.step_runner import MANIFESTS
 from tests.support.stages import variants
 from tests.support.vault.verify_source import ContentReport

@@ -14,13 +14,7 @@ from drkit.sources.commands.dump_readers import buffered
 from drkit.sources.commands.mongodb_users import read_users
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod
 from tests.support.kube.command_pod import CommandPod, command_pod
-from tests.support.kube.database_servers import (
-    PASSWORD,
-    mongo_command,
-    mongo_server,
-    run_sql,
-    sql_server,
-)
+from tests.support.kube.database_servers import PASSWORD, mongo_command, mongo_server, run_sql, sql_server
 
 pytestmark = pytest.mark.slow
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from drkit.availability.audit.rules.base import AuditFinding
 from drkit.availability.audit.run import evaluate_snapshot
-from tests.support.audit.cluster_changes import (
-    Case,
-)
+from tests.support.audit.cluster_changes import Case
 from tests.support.audit.reference_cluster import SampleCluster, hardened
 
 

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from drkit_lab import running
-from tests.support.lab.small_clusters import (
-    RestoredCluster,
-    SmallCluster,
-    find_container,
-)
+from tests.support.lab.small_clusters import RestoredCluster, SmallCluster, find_container
 
 TOKEN = "a-token-for-tests"
 

@@ -9,10 +9,7 @@ from typing import Any
 from drkit.backup.verify.recoverability import assess_recoverability
 from drkit.config.model import Config
 from drkit.service.status.facts import PointFacts, StatusFacts, VaultFacts
-from drkit.service.status.model import (
-    VERDICT_BY_SEVERITY,
-    ClusterStatus,
-)
+from drkit.service.status.model import VERDICT_BY_SEVERITY, ClusterStatus
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.model import Point
 from tests.support.builders import NOON, point

@@ -25,11 +25,7 @@ from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.wal.archive import WalArchive
 from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.streams import WalStream, configured_streams
-from drkit.sources.postgres.wal.windows import (
-    ArchiveRecord,
-    recovery_windows,
-    windows_for,
-)
+from drkit.sources.postgres.wal.windows import ArchiveRecord, recovery_windows, windows_for
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points import signing
 from drkit.vault.points.catalog import Catalog

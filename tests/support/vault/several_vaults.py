@@ -9,9 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from drkit.backup.open_sources import SMALL_SOURCE_BYTES
-from drkit.common.errors import (
-    SourceFailed,
-)
+from drkit.common.errors import SourceFailed
 from drkit.common.streams import MemoryStream
 from drkit.config.model import Config
 from drkit.config.sections import Secret, VaultConfig

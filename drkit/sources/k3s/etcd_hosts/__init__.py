@@ -1,1 +1,1 @@
-"""The machines of an external etcd: what a backup takes from them, and how a restore sets new ones up."""
+"""The machines of an external etcd: what a backup takes from them, and the files that new ones get."""

@@ -1,1 +1,1 @@
-"""The host: what a node has outside k3s, from its record in a backup to its setup on a new machine."""
+"""The host: what a node has outside k3s, as a backup records it. ``restore/rebuild/`` sets it up again."""

@@ -1,1 +1,1 @@
-"""What connects the nodes: the network plugin, WireGuard and Tailscale."""
+"""What connects the nodes: WireGuard and Tailscale."""

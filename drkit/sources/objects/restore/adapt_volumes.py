@@ -7,10 +7,7 @@ from collections.abc import Collection, Mapping
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.kube.resources import (
-    CLAIMS,
-    VOLUMES,
-)
+from drkit.cluster.kube.resources import CLAIMS, VOLUMES
 from drkit.cluster.kube.restorable import provisioner, unbind_claim
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
 

@@ -24,8 +24,6 @@ _BLOCKING_ANNOTATIONS: Final = {
     "cnpg.io/reconciliationLoop": "reconciliation is enabled again",
 }
 """Annotations that keep instances from running, and the warning given when each is removed."""
-
-
 _RESTORE_SUFFIX: Final = re.compile(r"-drkit-[0-9a-z-]+$")
 
 

@@ -18,13 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from drkit.cluster.kube import fields, restorable
-from drkit.cluster.kube.api import (
-    KubeApi,
-    Object,
-    is_drkit_object,
-    list_with_kind,
-    patch_if_exists,
-)
+from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_with_kind, patch_if_exists
 from drkit.cluster.kube.resources import SECRETS, VOLUMES, WORKLOADS, describe_object, path_of
 from drkit.cluster.kube.restorable import unbind_claim
 from drkit.cluster.views.base import api_resource

@@ -23,8 +23,7 @@ DEFINITION_FIELDS = (
     "allowVolumeExpansion",
 )
 """The fields that belong to a driver. A replaced class keeps its ``reclaimPolicy``."""
-
-
+LOCAL_PATH = "rancher.io/local-path"
 _NO_PROVISIONER = "kubernetes.io/no-provisioner"
 _DIRECTORY_DRIVERS = ("local-path", "longhorn", "hostpath", "openebs.io/local")
 """Of the drivers that store on the nodes, these need only a directory."""
@@ -88,9 +87,6 @@ def _candidates(topology: ClusterTopology, target: Target, *, excluded: Collecti
             names.append(name)
 
     return names
-
-
-LOCAL_PATH = "rancher.io/local-path"
 
 
 def local_replacements(topology: ClusterTopology) -> dict[str, Object]:

@@ -24,6 +24,7 @@ from drkit.cluster.declared_patches import InvalidPatch, apply_declared_patches,
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
 from drkit.cluster.kube.resources import CLUSTERS, POOLERS, SECRETS
+from drkit.cluster.kube.restore_record import RESTORE_RECORD_PATH, build_restore_record, query_restore_id
 from drkit.cluster.workloads.helm_charts import HELM_CHARTS
 from drkit.cluster.workloads.pod_specs import REPLICATED_KINDS
 from drkit.common.errors import RestoreFailed, TargetNotEmpty
@@ -63,7 +64,6 @@ from drkit.target.gate.superseded_pods import remove_superseded_pods
 from drkit.target.live_objects import MANIFESTS_SOURCE, wait_for_deletions
 from drkit.target.machines import TargetMachines
 from drkit.target.ready_nodes import NODE_READY_SECONDS, wait_for_nodes
-from drkit.target.restore_marks import RESTORE_RECORD_PATH, build_restore_record, read_restore_id
 
 _COMPLETE_SECONDS = 60.0
 """How long operators and k3s may take to recreate the objects that they manage."""
@@ -504,7 +504,7 @@ def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: 
 
 def _claim_cluster(api: KubeApi, restore_id: str) -> None:
     """Record the restore id in the cluster, or raise ``TargetNotEmpty`` if another restore owns it."""
-    owner = read_restore_id(api)
+    owner = query_restore_id(api)
     if owner not in {"", restore_id}:
         raise TargetNotEmpty(f"the cluster belongs to restore {owner}, not to {restore_id}", "use clean machines")
 

@@ -30,13 +30,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, RestoreFailed
 from drkit.common.stall_timer import StallTimer
 from drkit.config.sections import Database, covers_all_databases, source_matches, source_names, source_prefix
-from drkit.sources.postgres.details import (
-    DATABASE_TRAITS,
-    DumpDetails,
-    DumpedInstance,
-    GlobalsDetails,
-    PodServer,
-)
+from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails, DumpedInstance, GlobalsDetails, PodServer
 from drkit.sources.postgres.restore import recovered_dumps
 from drkit.sources.postgres.wal.archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.history import (

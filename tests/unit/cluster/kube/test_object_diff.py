@@ -7,14 +7,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object, Resource
-from drkit.cluster.kube.object_diff import (
-    ADDED,
-    CHANGED,
-    REMOVED,
-    FieldChange,
-    ObjectChange,
-    diff_objects,
-)
+from drkit.cluster.kube.object_diff import ADDED, CHANGED, REMOVED, FieldChange, ObjectChange, diff_objects
 from drkit.common.disclosure.hidden_values import HIDDEN
 from drkit.sources.objects import apply_order
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, resource

@@ -24,12 +24,12 @@ from drkit.cluster.kube.resources import (
     VOLUMES,
     WORKLOADS,
 )
+from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.restore.rebuild import cluster_api, stale_objects
 from drkit.restore.rebuild.stale_objects import CleanupRequest, plan_cleanup
 from drkit.target.ready_nodes import wait_for_nodes
-from drkit.target.restore_marks import read_restore_id
 from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
 
@@ -223,9 +223,9 @@ def state(api_server: MemoryApi) -> dict[str, Any]:
 
 def test_cleanup_is_idempotent(api_server: MemoryApi) -> None:
     api = connect(api_server.access)
-    assert read_restore_id(api) == ""
+    assert query_restore_id(api) == ""
     assert [volume.claim for volume in cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).lost] == ["files"]
-    assert read_restore_id(api) == "restore-1"
+    assert query_restore_id(api) == "restore-1"
     after = state(api_server)
     request_count = len(api_server.requests)
     assert cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).operations == ()

@@ -17,13 +17,7 @@ from drkit.common.errors import ConfigurationError, DeliveryFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import TextLog
 from drkit.config.model import Config
-from drkit.service.monitor.alerts import (
-    SentAlert,
-    SentAlerts,
-    compose_notification,
-    record_sent,
-    select_changes,
-)
+from drkit.service.monitor.alerts import SentAlert, SentAlerts, compose_notification, record_sent, select_changes
 from drkit.service.monitor.channels import PingClient
 from drkit.service.monitor.job_events import JobChange, JobHealth
 from drkit.service.monitor.notifier import Notifier

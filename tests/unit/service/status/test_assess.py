@@ -12,13 +12,7 @@ from drkit.common.values import to_document
 from drkit.service.status import report
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import JobFacts, RestoreFacts, VaultFacts
-from drkit.service.status.model import (
-    AT_RISK,
-    SAFE,
-    VERDICT_BY_SEVERITY,
-    VERDICTS,
-    WOULD_BE_LOST,
-)
+from drkit.service.status.model import AT_RISK, SAFE, VERDICT_BY_SEVERITY, VERDICTS, WOULD_BE_LOST
 from tests.support import html_checks
 from tests.support.builders import NOON, point
 from tests.support.monitor.facts import GOOD_POINT, HOUR, finding_keys, make_facts

@@ -11,9 +11,7 @@ from drkit.common import state
 from drkit.config.model import Config
 from drkit.service.schedule.job_records import lock_name, read_scheduler_facts
 from drkit.service.status.assess import assess_status
-from drkit.service.status.model import (
-    AT_RISK,
-)
+from drkit.service.status.model import AT_RISK
 from drkit.service.status.storage_location import find_onsite_vaults, is_on_network
 from tests.support.builders import source
 from tests.support.monitor.facts import GOOD_POINT, finding_keys, make_facts

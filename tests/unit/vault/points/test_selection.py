@@ -16,12 +16,7 @@ from drkit.config.sections import CnpgDatabase, Secret, VaultConfig
 from drkit.sources.kinds import expected_sources_if_any
 from drkit.vault.points.model import Point, superseded_points
 from drkit.vault.points.retention import points_to_keep
-from drkit.vault.points.selection import (
-    ExpectedSources,
-    align_with_source,
-    select_newest,
-    select_point,
-)
+from drkit.vault.points.selection import ExpectedSources, align_with_source, select_newest, select_point
 from tests.support.builders import NOON, descriptor, failed, point, source
 from tests.support.vault.retention import only_periods
 
