@@ -1,4 +1,4 @@
-"""The steps with which an undo keeps what has survived the mistake. ``restore/undo/live_storage.py`` decides what that is."""
+"""The steps with which an undo keeps what has survived the mistake. ``restore/undo/live_storage.py`` finds it."""
 
 from __future__ import annotations
 
