@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from drkit.common.errors import NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.config.model import Config
 from drkit.config.sections import LiveTarget
+from drkit.restore.request_checks import refuse_rehearsal
 from drkit.restore.resolve_request import source_selectors
 from drkit.sources.kinds import KINDS, find_kind
 from drkit.steps.request import RestoreMode, RestoreRequest
@@ -39,6 +40,7 @@ def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str])
     partly_selected = {source for source, selector in selectors if source != selector}
     possible = _possible_rebuilds(set(kinds) - partly_selected)
     if request.only and not possible:
+        refuse_rehearsal(request, "--only selects a subset of one")
         _check_partial_restore(kinds, request)
         return RestoreMode.PARTIAL
 

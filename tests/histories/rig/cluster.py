@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -121,14 +121,16 @@ class Cluster:
             if _is_deleted(namespace):
                 yield _describe("namespace", namespace)
 
+        owners = set[str]()
         for kind in ("deployments", "replicasets", "statefulsets"):
             for workload in self.list(f"/apis/apps/v1/{kind}"):
-                if not _has_its_pods(workload):
+                owners.add(workload["metadata"]["uid"])
+                if not _has_its_pods(workload) or _awaits_collection(workload, owners):
                     yield _describe(kind, workload)
 
         pods = self.list("/api/v1/pods")
         for pod in pods:
-            if _is_deleted(pod) or not (_is_ready(pod) or self._is_stuck(pod)):
+            if _is_deleted(pod) or _awaits_collection(pod, owners) or not (_is_ready(pod) or self._is_stuck(pod)):
                 yield _describe("pod", pod)
 
         yield from self._unsettled_storage(pods)
@@ -235,6 +237,14 @@ def _describe(kind: str, item: Object) -> str:
 
 def _is_deleted(item: Object) -> bool:
     return "deletionTimestamp" in item["metadata"]
+
+
+def _awaits_collection(item: Object, owners: Collection[str]) -> bool:
+    """Return whether the workload that owns an object is gone, so that the garbage collector will delete it."""
+    references = item["metadata"].get("ownerReferences", ())
+    workloads = [owner for owner in references if owner["kind"] in {"Deployment", "ReplicaSet", "StatefulSet"}]
+
+    return any(owner["uid"] not in owners for owner in workloads)
 
 
 def _holds(pod: Object, claim: Object) -> bool:
