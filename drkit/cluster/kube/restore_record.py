@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object
+from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.kube.resources import CONFIG_MAPS, KUBE_SYSTEM
 from drkit.cluster.kube.restorable import RESTORE_RECORD
 from drkit.common.errors import KubeRefused
@@ -23,7 +23,7 @@ REHEARSAL_KEY = "rehearsal"
 _log = logging.getLogger(__name__)
 
 
-def query_restore_id(kube: KubeClient) -> str:
+def query_restore_id(kube: KubeApi) -> str:
     """Return the id of the restore that built the cluster, or an empty string if none is recorded.
 
     Raises:
@@ -33,7 +33,7 @@ def query_restore_id(kube: KubeClient) -> str:
     return query_restore_record(kube).get("restore", "")
 
 
-def query_restore_record(kube: KubeClient) -> dict[str, str]:
+def query_restore_record(kube: KubeApi) -> dict[str, str]:
     """Return the data of the ConfigMap, which is empty if there is none. Raises as ``query_restore_id`` does."""
     # The account for backups may list ConfigMaps, but not get one.
     response = kube.get(f"/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3D{RESTORE_RECORD}")
@@ -45,7 +45,7 @@ def query_restore_record(kube: KubeClient) -> dict[str, str]:
     return fields.strings(config_maps[0], "data")
 
 
-def read_restore_id(kube: KubeClient) -> str:
+def read_restore_id(kube: KubeApi) -> str:
     """Return the result of ``query_restore_id``, or an empty string if the API refuses.
 
     Raises:
