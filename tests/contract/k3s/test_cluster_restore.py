@@ -1,4 +1,7 @@
-"""Restoring a lost cluster with its identity onto machines with new names and addresses."""
+"""Restoring a lost cluster with its identity onto machines with new names and addresses, for each datastore.
+
+``tests/e2e/lose_cluster/`` restores one and three servers with embedded etcd in every run of ``make test-all``.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from tests.support.k3s.stepped_restore import DATABASE, Login, SteppedRestore, b
 from tests.support.postgres import postgres_clients
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 def workload() -> list[dict[str, Any]]:
@@ -171,7 +174,6 @@ def assert_used_machine_is_refused(work: SteppedRestore, login: Login, alive: No
         assert not alive.run("test", "-e", install_k3s.MARKER_PATH).succeeded
 
 
-@pytest.mark.release
 def test_external_postgresql_is_restored_despite_interruptions(
     machines: Machines, login: Login, tmp_path: Path, docker_engine: DockerClient
 ) -> None:

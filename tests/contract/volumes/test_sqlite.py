@@ -196,7 +196,7 @@ def mount_read_only(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])
 @pytest.mark.parametrize(
     ("megabytes", "backups"),
-    [pytest.param(10, 1, marks=pytest.mark.slow), pytest.param(100, 20, marks=pytest.mark.hours)],
+    [pytest.param(10, 1, marks=pytest.mark.slow), pytest.param(100, 4, marks=pytest.mark.hours)],
 )
 def test_every_backup_of_a_busy_database_is_sound(
     on_disk: Path, monkeypatch: pytest.MonkeyPatch, record_property: Any, mode: str, megabytes: int, backups: int

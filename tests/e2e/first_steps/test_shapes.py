@@ -10,6 +10,7 @@ from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork
 from tests.support.hollow.shapes import SHAPES, SHOP, ShapedCluster, Storage
 from tests.support.site import Site
+from tests.support.stages import variants
 
 __all__ = ["network", "owner"]
 
@@ -24,7 +25,7 @@ HOST_STEPS = {
 """Without steps that name these, a ready plan would be wrong."""
 
 
-@pytest.mark.parametrize("name", SHAPES)
+@pytest.mark.parametrize("name", variants(SHAPES, in_ci=list(SHAPES)[::7], others="release"))
 def test_shape_is_ready_or_names_its_manual_steps(owner: Site, network: HollowNetwork, name: str) -> None:
     shape = SHAPES[name]
 

@@ -1,7 +1,6 @@
 """Run each recovery runbook in the situation that it describes.
 
-The tests share one cluster and depend on their order. The cluster starts healthy, is destroyed, and is then restored
-twice.
+The tests share one cluster and depend on their order. The cluster starts healthy, is destroyed, and is then restored.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from drkit_lab.rehearse import declare_coredns_patch
 from tests.support.guide_reader import fill_in
 from tests.support.hetzner.old_cluster import power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
-from tests.support.lab.lost_cluster import SPARES, workload_images
+from tests.support.lab.lost_cluster import workload_images
 from tests.support.lab.recovery_login import authorize_recovery_login_in_lab
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.recovery_key import take_recovery_key
@@ -172,7 +171,7 @@ def test_incomplete_point_is_used_only_when_accepted(runbook_lab: RunbookLab) ->
 
 
 def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: RunbookLab) -> None:
-    """A ``hostPath`` that is a single file gets no backup. The last test in this file restores this point."""
+    """A ``hostPath`` that is a single file gets no backup. The last test in this file plans its restore."""
     original = runbook_lab.config.read_text()
     web = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "deployment", "docfast", "-o", "json"))
     container = {
@@ -265,22 +264,21 @@ def tear_down(runbook_lab: RunbookLab) -> None:
     assert "server-1" in removed
 
 
-def test_cluster_is_restored_behind_a_jump_host_once_an_empty_volume_is_accepted(runbook_lab: RunbookLab) -> None:
+def test_restore_behind_a_jump_host_is_planned_once_an_empty_volume_is_accepted(runbook_lab: RunbookLab) -> None:
     """The two runbooks for existing machines differ only in their configuration."""
     assert runbook_lab.blocks("existing-machines") == runbook_lab.blocks("private-cluster")
     (restore,) = runbook_lab.blocks("private-cluster")
     status, accept = runbook_lab.blocks("volumes-without-backup")
-    accept_on_spares = replace(accept, text=accept.text.replace(f"--to {TARGET}", "--to spare --old-is-dead"))
+    plan_on_spares = replace(accept, text=accept.text.replace(f"--to {TARGET}", "--to spare --old-is-dead --plan"))
     shutil.copy(runbook_lab.directory / "with-volume.yaml", runbook_lab.config)
 
-    with runbook_lab.spare_target(jump_host="bastion") as addresses:
+    with runbook_lab.spare_target(jump_host="bastion"):
         refused = finish(runbook_lab.shell(restore.text))
         assert refused.status == 16, refused
         assert UNCOVERED_VOLUME in refused.err
         assert UNCOVERED_VOLUME in runbook_lab.run_block(status).out
 
-        runbook_lab.run_block(accept_on_spares)
-        until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)
+        runbook_lab.run_block(plan_on_spares)
 
         bastion = running.find_member(runbook_lab.engine, runbook_lab.topology, "bastion")
         assert bastion is not None

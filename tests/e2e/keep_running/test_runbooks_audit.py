@@ -1,4 +1,4 @@
-"""Run the runbooks for audit findings, alerts and drills on a cluster with the sample workload.
+"""Harden a cluster with the sample workload, and run the runbooks for audit findings, alerts and drills on it.
 
 A closing ``drkit audit`` may report unrelated findings in a lab, so its exit code 23 is accepted.
 """
@@ -11,17 +11,20 @@ import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from docker import DockerClient
 
 from drkit.cli.audit import FINDINGS_EXIT_CODE
 from drkit.common.progress import PlainReporter
+from drkit.config.loader import load_config, update_config
 from drkit_lab import running
 from drkit_lab.generated_files import HCLOUD_TOKEN, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.short_scenarios import shorten_scenario
 from tests.support import ROOT
+from tests.support.lab.cluster_queries import list_objects
 from tests.support.lab.drill_runner import spread_pods
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.support.lab.runbook_environment import RunbookLab, finish
@@ -107,6 +110,36 @@ def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:
         )
         outputs.append(result.out)
     return outputs
+
+
+def test_hardened_cluster_tolerates_a_stall_and_returns_to_its_defaults(runbook_lab: RunbookLab) -> None:
+    """``bench.failover`` measures the goal."""
+    confirm = f"--confirm {runbook_lab.lab['name']}"
+    original = runbook_lab.config.read_text()
+    production_site = load_config(runbook_lab.config).health[0].url
+    update_config(runbook_lab.config, {("health",): [{"url": production_site}]})
+    shorten_scenario(runbook_lab.config, "node-stalls", 15)
+
+    run_drkit(runbook_lab, f"harden --failover 15s --no-drills {confirm}")
+    run_drkit(runbook_lab, "harden --plan")
+    (verdict,) = run_drkit(runbook_lab, "drill run node-stalls")["verdicts"]
+    assert any(series["failed"] for series in verdict["series"]), "the stall is longer than a request's timeout"
+
+    run_drkit(runbook_lab, f"harden --revert {confirm}")
+    arguments = ssh(runbook_lab.lab, "server-1", "ps -eww -o args").out
+    assert "kube-controller-manager" in arguments
+    assert "node-monitor-grace-period" not in arguments
+    operators = list_objects(runbook_lab.lab, "pods", "cnpg-system")
+    assert {pod["spec"]["nodeName"] for pod in operators} == {"agent-1", "agent-2"}
+    assert run_drkit(runbook_lab, "harden --revert --plan")["reverted"] == []
+
+    runbook_lab.config.write_text(original)
+
+
+def run_drkit(runbook_lab: RunbookLab, arguments: str) -> Any:
+    result = finish(runbook_lab.shell(f"drkit {arguments} --json"))
+    assert result.status == 0, f"{result.err}\n{result.out}"
+    return result.json()
 
 
 def test_backups_runbook_ends_with_an_audit(runbook_lab: RunbookLab) -> None:

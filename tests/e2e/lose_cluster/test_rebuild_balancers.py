@@ -73,7 +73,9 @@ class Project:
         return sorted((self.backend.servers[number] for number in self.backend.running), key=lambda server: server.name)
 
 
-@pytest.mark.parametrize(("mode", "lost"), [("manifests", ()), ("etcd", ("load_balancers",))])
+@pytest.mark.parametrize(
+    ("mode", "lost"), [pytest.param("manifests", (), marks=pytest.mark.release), ("etcd", ("load_balancers",))]
+)
 def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: str, lost: tuple[str, ...]) -> None:
     cloud: Any = client(project.api)
     create_cluster(project)

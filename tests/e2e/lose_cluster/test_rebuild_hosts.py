@@ -35,7 +35,9 @@ TOKEN = "a-token-for-tests"
 ORDERS = "grüß Gott\n"
 
 
-@pytest.mark.parametrize("customized", [False, True], ids=["defaults", "port-disk-and-cloud-config"])
+@pytest.mark.parametrize(
+    "customized", [pytest.param(False, marks=pytest.mark.release), True], ids=["defaults", "port-disk-and-cloud-config"]
+)
 def test_kube_hetzner_comes_back_with_the_recovery_key(
     owner: Site, network: HollowNetwork, tmp_path_factory: pytest.TempPathFactory, *, customized: bool
 ) -> None:

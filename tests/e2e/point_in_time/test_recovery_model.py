@@ -290,7 +290,7 @@ class RecoveryModel(RuleBasedStateMachine):
     "histories",
     [
         pytest.param(_FEW, marks=pytest.mark.slow, id="few"),
-        pytest.param(_MANY, marks=[pytest.mark.hours, pytest.mark.timeout(_MANY * _SECONDS_PER_HISTORY)], id="many"),
+        pytest.param(_MANY, marks=[pytest.mark.release, pytest.mark.timeout(_MANY * _SECONDS_PER_HISTORY)], id="many"),
     ],
 )
 def test_a_restore_has_the_rows_of_its_time_or_refuses(

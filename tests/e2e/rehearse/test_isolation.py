@@ -77,7 +77,9 @@ def protect(owner: Site, network: HollowNetwork, settings: dict[str, Any]) -> tu
     return live, spare
 
 
-@pytest.mark.parametrize(("mode", "backend"), [("etcd", "vxlan"), ("manifests", "none")])
+@pytest.mark.parametrize(
+    ("mode", "backend"), [("etcd", "vxlan"), pytest.param("manifests", "none", marks=pytest.mark.release)]
+)
 def test_workloads_start_after_the_proof_and_reach_nothing(
     owner: Site, network: HollowNetwork, listener: socket.socket, mode: str, backend: str
 ) -> None:

@@ -155,7 +155,7 @@ def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, t
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+@pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.release)])
 def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     sql = partial(run_sql, pod, preset)
     file = tmp_path / "password"

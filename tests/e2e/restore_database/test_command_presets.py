@@ -87,7 +87,7 @@ def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+@pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.release)])
 def test_sql_server_keeps_its_data_if_the_load_fails(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     def sql(script: str) -> str:
         return pod.run(preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N", stdin=script)

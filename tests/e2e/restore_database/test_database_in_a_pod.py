@@ -258,7 +258,7 @@ def test_init_turns_on_wal_archiving_and_an_undo_goes_to_any_second(
     drkit("schedule", "wal-lag")
 
 
-@pytest.mark.parametrize("image", ["mariadb", "mysql"])
+@pytest.mark.parametrize("image", ["mariadb", pytest.param("mysql", marks=pytest.mark.release)])
 def test_added_databases_are_deleted_if_a_dump_can_save_them(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

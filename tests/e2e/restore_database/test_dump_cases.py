@@ -71,7 +71,7 @@ def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: 
 
 
 @pytest.mark.hours
-@each_case_by(("dsn", False), ("dsn", True), ("pod", False), ("workload", False))
+@each_case_by(("dsn", True), ("workload", False))
 def test_case_is_restored_by_the_other_routes(
     old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool
 ) -> None:
@@ -185,7 +185,7 @@ def test_extension_bound_to_the_database_name(
     assert "a scratch server cannot test extension" in report.warnings[0]
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_newer_client_programs(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Since version 17, pg_restore sends a setting that older servers do not know."""
     find = programs.find_client

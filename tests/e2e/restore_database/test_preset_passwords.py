@@ -32,7 +32,7 @@ def workload(pod: CommandPod, preset: str) -> WorkloadPod:
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+@pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.release)])
 def test_root_and_the_application_get_theirs_at_once(pod: CommandPod, preset: str, tmp_path: Path) -> None:
     pod.env |= {"MYSQL_ROOT_PASSWORD": PASSWORD, "MYSQL_USER": "app", "MYSQL_PASSWORD": "current"}
     with sql_server(pod, preset, tmp_path / "data"):

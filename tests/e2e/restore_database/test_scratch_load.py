@@ -93,9 +93,14 @@ def test_missing_server_is_downloaded_once(pod: CommandPod, downloads: Path) -> 
     assert not interrupted.exists()
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
-    ("preset", "series"), [("mariadb", "10.11"), ("mariadb", "11.8"), ("mysql", "8.4"), ("mongodb", "8.0")]
+    ("preset", "series"),
+    [
+        pytest.param("mariadb", "11.8", marks=pytest.mark.hours),
+        pytest.param("mariadb", "10.11", marks=pytest.mark.release),
+        pytest.param("mysql", "8.4", marks=pytest.mark.release),
+        pytest.param("mongodb", "8.0", marks=pytest.mark.release),
+    ],
 )
 def test_dump_loads_into_a_downloaded_server(pod: CommandPod, downloads: Path, preset: str, series: str) -> None:
     entry = back_up_one_record(pod, preset)

@@ -5,7 +5,7 @@ The tests start Borg thousands of times, and its imports take two thirds of a sh
 status of the forked process. The forked process joins the client's process group, and dies with the client.
 
 This applies to drkit in a test's own process, to ``forked_drkit``, and to ``borg serve`` on loopback. The installed
-program, the stage ``hours``, and tests that look at processes (marker ``own_borg``) start Borg as a user's drkit does.
+program, and tests that look at processes (marker ``own_borg``), start Borg as a user's drkit does.
 """
 
 from __future__ import annotations
