@@ -25,6 +25,7 @@ _NO_BUFFERS = {
     "_DEFAULT_QUOTA_BYTES",  # a setting of etcd
     "_MERGE_BYTES",  # how much WAL goes into one archive
     "_DEFAULT_LIMIT_BYTES",  # a setting of PostgreSQL
+    "FIRST_START_BYTES",  # whether a refill takes a volume for used
 }
 
 
