@@ -60,11 +60,13 @@ _RULES: Final = [
 ]
 
 # The expressions are in CEL. A generated name ends with five characters of this alphabet (k8s.io/apimachinery,
-# pkg/util/rand).
+# pkg/util/rand). Each run of a CronJob has a new prefix, which ends with eight digits.
 _IS_LISTED_POD: Final = """
     variables.name in variables.pods
     || variables.name.matches('[bcdfghjklmnpqrstvwxz2456789]{5}$')
         && variables.name.substring(0, variables.name.size() - 5) in variables.prefixes
+    || variables.name.matches('-[0-9]{8}-[bcdfghjklmnpqrstvwxz2456789]{5}$')
+        && variables.name.substring(0, variables.name.size() - '-12345678-bcdfg'.size()) in variables.cronJobs
 """
 _ALLOWED_BY_KIND: Final = {
     # drkit's own pod mounts a volume to save or fill it.

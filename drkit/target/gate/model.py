@@ -6,6 +6,7 @@ and lets pods through by name. Such an exception is a *pass*.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 from enum import StrEnum, auto
 from typing import Final, Self
@@ -17,6 +18,8 @@ from drkit.steps.plan_contents import DataLocation
 
 _MAX_PREFIX_CHARS: Final = 58
 """The API server cuts ``generateName`` here, and adds five characters (k8s.io/apiserver, pkg/storage/names)."""
+_SCHEDULED_PREFIX: Final = re.compile(r"(.+)-[0-9]{8}-")
+"""A CronJob names each Job after itself and the minutes since 1970 (k8s.io/kubernetes, pkg/controller/cronjob)."""
 
 
 class GateStage(StrEnum):
@@ -65,7 +68,7 @@ class Passes(Value):
     claims: tuple[str, ...] = ()
     """The claims for which the scheduler may choose a node."""
     cron_jobs: tuple[str, ...] = ()
-    """The CronJobs that may create Jobs."""
+    """The CronJobs that may create Jobs, and whose pods pass."""
     provisioners: tuple[str, ...] = ()
     """The user names of the storage provisioners, which create helper pods directly on a node."""
 
@@ -119,7 +122,12 @@ class Gate(Value):
 
     def holds(self, pod: Object) -> bool:
         """Return whether the API server keeps this pod from a node."""
-        has_pass = fields.qualified_name(pod) in self.passes.pods or name_prefix(pod) in self.passes.prefixes
+        prefix = name_prefix(pod)
+        has_pass = (
+            fields.qualified_name(pod) in self.passes.pods
+            or prefix in self.passes.prefixes
+            or cron_job_in(prefix) in self.passes.cron_jobs
+        )
         return self.closes(fields.namespace(pod)) and not has_pass
 
     def awaiting(self, more: Iterable[AwaitedData]) -> Self:
@@ -142,3 +150,9 @@ def name_prefix(pod: Object) -> str:
         return ""
 
     return f"{fields.namespace(pod)}/{prefix[:_MAX_PREFIX_CHARS]}"
+
+
+def cron_job_in(prefix: str) -> str:
+    """Return the CronJob whose pods have this result of ``name_prefix``, as ``NAMESPACE/NAME``; empty for any other."""
+    match = _SCHEDULED_PREFIX.fullmatch(prefix)
+    return match[1] if match else ""

@@ -23,7 +23,7 @@ from drkit.cluster.workloads.helm_charts import expected_helm_pods, installs_app
 from drkit.cluster.workloads.pod_specs import object_identity, selects
 from drkit.common.values import Ref
 from drkit.target.gate.data_users import claims_of, find_data_users, is_part_of_database
-from drkit.target.gate.model import AwaitedData, Gate, GateStage, MissingProof, Passes, name_prefix
+from drkit.target.gate.model import AwaitedData, Gate, GateStage, MissingProof, Passes, cron_job_in, name_prefix
 from drkit.target.gate.required_pods import RequiredPods
 
 
@@ -127,13 +127,17 @@ class PodVerdicts:
         prefixes = {name_prefix(pod) for pod in passing} - unsafe_prefixes
         named_pods = [pod for pod in passing if name_prefix(pod) not in prefixes]
 
+        # A Job that exists already can have an earlier template than its CronJob.
+        cron_jobs = {str(cron_job) for pod in passing if (cron_job := cron_job_of(pod))}
+        cron_jobs -= {cron_job_in(prefix) for prefix in unsafe_prefixes}
+
         claims = [claim for pod in passing for claim in claims_of(pod)]
 
         return Passes(
             pods=_sorted_names(fields.qualified_name(pod) for pod in named_pods),
             prefixes=_sorted_names(prefixes),
             claims=_sorted_names([*claims, *self._first_database_claims()]),
-            cron_jobs=_sorted_names(cron_job for pod in passing if (cron_job := cron_job_of(pod))),
+            cron_jobs=_sorted_names(cron_jobs),
             provisioners=_sorted_names(
                 f"system:serviceaccount:{namespace}:{name}" for namespace, name in self._required.provisioners
             ),

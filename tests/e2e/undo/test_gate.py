@@ -29,7 +29,7 @@ from drkit.steps.request import RestoreRequest
 from drkit.steps.results import StepResult
 from drkit.target.gate import admission_policy
 from drkit.target.gate.admission_policy import read_gate
-from drkit.target.gate.model import Gate, GateStage
+from drkit.target.gate.model import Gate, GateStage, Passes
 from drkit.target.gate.old_api_servers import find_old_api_servers, remove_api_endpoints
 from tests.support.applications.as_process import create_database
 from tests.support.applications.miniflux import Miniflux
@@ -205,6 +205,29 @@ def test_status_names_the_gate_of_a_killed_undo(wiki: LiveWiki) -> None:
 
     assert starts == [("web", "good")]
     assert read_live_cluster(wiki.site.config).findings == ()
+
+
+def test_later_runs_of_a_cron_job_share_its_pass(wiki: LiveWiki) -> None:
+    def is_held(prefix: str) -> bool:
+        name = f"{prefix}bcdfg"
+        binding = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": name}, "target": {"name": NODE}}
+        with pytest.raises(KubeRefused) as refusal:  # the pod does not exist
+            wiki.api.create(f"/api/v1/namespaces/default/pods/{name}/binding", binding)
+
+        is_denied = "drkit-gate" in refusal.value.server_message
+        assert gate.holds({"metadata": {"namespace": "default", "name": name, "generateName": prefix}}) is is_denied
+        return is_denied
+
+    gate = Gate(stage=GateStage.WAITING, namespaces=("default",), passes=Passes(cron_jobs=("default/report",)))
+    admission_policy.store_gate(wiki.api, gate)
+    try:
+        admission_policy.wait_until_enforced(wiki.api, gate)
+
+        assert not is_held("report-29982624-")
+        assert is_held("report-mail-29982624-")
+        assert is_held("report-6ffcb8bd97-")
+    finally:
+        admission_policy.remove_gate(wiki.api)
 
 
 def test_old_api_server_cannot_return_to_the_service(wiki: LiveWiki) -> None:

@@ -293,6 +293,16 @@ def test_storage_driver_runs_no_scheduled_backups_during_a_rebuild() -> None:
     assert decide(Gate(stage=GateStage.REBUILDING), *objects).passes.cron_jobs == ()
 
 
+def test_cron_job_has_no_pass_while_an_earlier_run_uses_missing_data() -> None:
+    gate = Gate(stage=GateStage.WAITING, awaits=(FILES,))
+    objects = [workload("shop/wiki", **mounts("files")), workload("shop/report", "CronJob")]
+    earlier_run = pod_of(workload("shop/report-29982624", "Job", **mounts("files")))
+    earlier_run["metadata"]["generateName"] = "report-29982624-"
+
+    assert decide(gate, *objects).passes.cron_jobs == ("shop/report",)
+    assert decide(gate, *objects, earlier_run).passes.cron_jobs == ()
+
+
 def test_dns_network_and_ingress_are_no_clients_of_a_database_on_a_node() -> None:
     location = DataLocation(hosts=("10.0.0.2",), clients=(Ref("edge", "Deployment/proxy"),))
     node_address = arguments("10.0.0.2")
