@@ -62,7 +62,9 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
         runbook_lab.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
         runbook_lab.point = runbook_lab.backup()["id"]
 
+        original = runbook_lab.config.read_text()
         yield runbook_lab
+        runbook_lab.config.write_text(original)  # `down` forgets the vaults that this file names
     lab_user.run("down", name=name)
 
 

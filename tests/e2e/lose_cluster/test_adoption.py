@@ -331,7 +331,7 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         changes: dict[Any, Any] = {
             ("databases", 0, "continuous"): True,
             ("notify",): {"urls": [{"file": "notify"}], "ping": {"backup": {"file": "ping"}}},
-            ("schedule",): dict.fromkeys(("prune", "verify", "verify_deep", "reap", "check")),
+            ("schedule",): dict.fromkeys(("prune", "verify", "verify_deep", "reap")),
             ("targets", "new", "databases"): [{"name": "shop", "dsn": {"env": "SPARE_DSN"}}],
             **{("targets", "new", key): value for key, value in target.items()},
             **{("vaults", name, key): value for name in ("cluster", "databases") for key, value in vault.items()},
