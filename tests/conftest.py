@@ -33,7 +33,7 @@ from tests.support.forked_borg import fork_guarded_borg, fork_served_borg
 from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.admin_machine import build_admin_image
 from tests.support.lab.cluster_queries import get_object
-from tests.support.lab.lab_commands import LabUser
+from tests.support.lab.lab_commands import LabUser, StartLab
 from tests.support.postgres import stand_in_image, versions
 from tests.support.postgres.schemas import SMALL_SCHEMA
 from tests.support.security.simulation import Simulation
@@ -272,6 +272,21 @@ def lab_user(docker_engine: DockerClient, lab_directory: Path) -> Iterator[LabUs
     for name in containers.list_labs(docker_engine):
         if name == user.prefix or name.startswith(f"{user.prefix}-"):
             user.run("down", name=name)
+
+
+@pytest.fixture(scope="module")
+def start_lab(lab_user: LabUser) -> Iterator[StartLab]:
+    """Yield a function that starts a lab for one module. It is removed even if the fixture that started it fails."""
+    names: list[str] = []
+
+    def start(suffix: str, *options: str) -> dict[str, Any]:
+        names.append(f"{lab_user.prefix}-{suffix}")
+        status: dict[str, Any] = lab_user.run("up", *options, "--json", name=names[-1]).json()
+        return status
+
+    yield start
+    for name in names:
+        lab_user.run("down", name=name)
 
 
 @pytest.fixture(scope="session")

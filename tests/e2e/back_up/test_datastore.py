@@ -26,7 +26,7 @@ from drkit.sources.k3s.datastore.external import snapshot_external_etcd
 from drkit.sources.k3s.datastore.source import DatastoreSource
 from drkit_lab.containers import is_listening
 from drkit_lab.storage_box_server import generate_ssh_key
-from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS, StartLab, kubectl
 from tests.support.lab.node_access import (
     DATASTORE_DIRECTORY,
     connect_node,
@@ -54,14 +54,12 @@ def fill_datastore(lab: Lab) -> None:
 
 
 @pytest.fixture(scope="module")
-def etcd_lab(lab_user: LabUser) -> Iterator[Lab]:
+def etcd_lab(start_lab: StartLab) -> Lab:
     """Start three servers whose embedded etcd holds a few megabytes, including deleted keys."""
-    name = f"{lab_user.prefix}-trio"
-    lab = lab_user.run("up", "--servers", "3", "--agents", "0", "--json", name=name).json()
+    lab = start_lab("trio", "--servers", "3", "--agents", "0")
     fill_datastore(lab)
     assert kubectl(lab, "delete", "configmap", "large-3", "large-5").status == 0
-    yield lab
-    lab_user.run("down", name=name)
+    return lab
 
 
 @pytest.fixture
@@ -261,13 +259,11 @@ def test_external_etcd_with_missing_or_wrong_certificates_is_refused(etcd_lab: L
 
 
 @pytest.fixture(scope="module")
-def sqlite_lab(lab_user: LabUser) -> Iterator[Lab]:
+def sqlite_lab(start_lab: StartLab) -> Lab:
     """Start one server with a few megabytes in SQLite, the default datastore of k3s."""
-    name = f"{lab_user.prefix}-simple"
-    lab = lab_user.run("up", "--agents", "0", "--datastore", "sqlite", "--json", name=name).json()
+    lab = start_lab("simple", "--agents", "0", "--datastore", "sqlite")
     fill_datastore(lab)
-    yield lab
-    lab_user.run("down", name=name)
+    return lab
 
 
 @pytest.mark.release
@@ -294,11 +290,9 @@ def test_sigkill_leaves_no_sqlite_copy_on_the_server(sqlite_lab: Lab) -> None:
 
 
 @pytest.fixture(scope="module")
-def postgres_lab(lab_user: LabUser) -> Iterator[Lab]:
+def postgres_lab(start_lab: StartLab) -> Lab:
     """Start one server with an external PostgreSQL datastore."""
-    name = f"{lab_user.prefix}-outside"
-    yield lab_user.run("up", "--agents", "0", "--datastore", "postgres", "--json", name=name).json()
-    lab_user.run("down", name=name)
+    return start_lab("outside", "--agents", "0", "--datastore", "postgres")
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.rehearse import declare_coredns_patch
 from tests.support.guide_reader import fill_in
 from tests.support.hetzner.old_cluster import power_off
-from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, StartLab
 from tests.support.lab.lost_cluster import workload_images
 from tests.support.lab.recovery_login import authorize_recovery_login_in_lab
 from tests.support.lab.runbook_environment import RunbookLab, finish
@@ -36,11 +36,10 @@ UNCOVERED_VOLUME = "docfast/hostpath_srv_cache"
 
 
 @pytest.fixture(scope="module")
-def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
+def runbook_lab(start_lab: StartLab, lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
     """Start a two-node lab with the workload, serve it as a Hetzner project, and back it up twice."""
-    name = f"{lab_user.prefix}-runbooks"
-    options = ("--servers", "1", "--agents", "1", "--workload", "--json")
-    lab = lab_user.run("up", *options, name=name).json()
+    lab = start_lab("runbooks", "--servers", "1", "--agents", "1", "--workload")
+    name = lab["name"]
     files = lab_user.home / "state/drkit/labs" / name
     archive = workload_images(docker_engine, lab)
     token = (files / HCLOUD_TOKEN).read_text().strip()
@@ -65,7 +64,6 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
         original = runbook_lab.config.read_text()
         yield runbook_lab
         runbook_lab.config.write_text(original)  # `down` forgets the vaults that this file names
-    lab_user.run("down", name=name)
 
 
 def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:

@@ -26,7 +26,7 @@ from drkit_lab.short_scenarios import shorten_scenario
 from tests.support import ROOT
 from tests.support.lab.cluster_queries import list_objects
 from tests.support.lab.drill_runner import spread_pods
-from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, StartLab, ssh
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.runbooks import ALERTS, AUDIT, pages
 from tests.support.waiting import until
@@ -76,10 +76,10 @@ spec:
 
 
 @pytest.fixture(scope="module")
-def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
+def runbook_lab(start_lab: StartLab, lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
     """Start one server and two agents with the sample workload, and back them up once."""
-    name = f"{lab_user.prefix}-audit"
-    lab = lab_user.run("up", "--workload", "--json", name=name).json()
+    lab = start_lab("audit", "--workload")
+    name = lab["name"]
     files = lab_user.home / "state/drkit/labs" / name
     token = (files / HCLOUD_TOKEN).read_text().strip()
 
@@ -95,7 +95,6 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
         runbook_lab.backup()
 
         yield runbook_lab
-    lab_user.run("down", name=name)
 
 
 def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:

@@ -16,7 +16,7 @@ from drkit.cluster.views.pods import PodView
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import SITES
 from tests.support.copied_site import add_copy
-from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.lab.lab_commands import COLD_START_SECONDS, StartLab
 from tests.support.lab.lost_cluster import DATABASE, SPARES, LostCluster, back_up_and_destroy, wait_for_command
 from tests.support.recovery_key import create_recovery_key
 from tests.support.s3_servers import S3Server, seaweedfs
@@ -45,15 +45,12 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_ST
 
 @pytest.fixture(scope="module")
 def lost_cluster(
-    lab_user: LabUser, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[LostCluster]:
+    start_lab: StartLab, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
+) -> LostCluster:
     """Run the sample workload on one server and one agent, back it up, and destroy both nodes."""
-    name = f"{lab_user.prefix}-lost"
-    options = ("--servers", "1", "--agents", "1", "--workload", "--json")
-    lab: dict[str, Any] = lab_user.run("up", *options, name=name).json()
+    lab = start_lab("lost", "--servers", "1", "--agents", "1", "--workload")
     directory: Path = tmp_path_factory.mktemp("lost")
-    yield back_up_and_destroy(lab, Site(directory, postgres), docker_engine)
-    lab_user.run("down", name=name)
+    return back_up_and_destroy(lab, Site(directory, postgres), docker_engine)
 
 
 def assert_restored(lost_cluster: LostCluster, report: dict[str, Any]) -> None:

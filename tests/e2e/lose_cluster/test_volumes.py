@@ -28,7 +28,7 @@ from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import _import_archive
 from tests.support.lab.csi_controller import CsiController
-from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS, StartLab, kubectl
 from tests.support.lab.lost_cluster import wait_for_command
 from tests.support.lab.volume_image import WORKLOAD, build_image
 from tests.support.site import PASSPHRASE, Site
@@ -183,12 +183,12 @@ class Scenario:
 
 @pytest.fixture(scope="module")
 def scenario(
-    lab_user: LabUser, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
+    start_lab: StartLab, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Scenario]:
     """Back up a cluster, repair it from the backup while it runs, then lose it."""
-    name = f"{lab_user.prefix}-volumes"
     site = Site(tmp_path_factory.mktemp("volumes"), postgres)
-    lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
+    lab = start_lab("volumes", "--servers", "1", "--agents", "1")
+    name = lab["name"]
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(render_config(lab, running_lab.require_lab(docker_engine, name).network))
     deploy(lab, docker_engine, site.path / "image.tar")
@@ -206,7 +206,6 @@ def scenario(
         scenario.lose_cluster(old)
 
         yield scenario
-    lab_user.run("down", name=name)
 
 
 @pytest.fixture

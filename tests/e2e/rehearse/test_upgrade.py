@@ -24,7 +24,7 @@ from drkit_lab.generated_files import HCLOUD_TOKEN, LabFiles
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.k3s.standin import VERSION
 from drkit_lab.lifecycle import NEXT_RELEASE
-from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, StartLab, kubectl
 from tests.support.lab.lost_cluster import wait_for_command, workload_images
 from tests.support.site import DRKIT
 
@@ -82,10 +82,10 @@ def serve_release(binary: Path, directory: Path, host: str) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def production(
-    lab_user: LabUser, docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory
+    start_lab: StartLab, lab_user: LabUser, docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Production]:
-    name = f"{lab_user.prefix}-upgrade"
-    lab = lab_user.run("up", "--agents", "1", "--workload", "--json", name=name).json()
+    lab = start_lab("upgrade", "--agents", "1", "--workload")
+    name = lab["name"]
     files = LabFiles(Path(lab["config"]).parent)
     gateway = running_lab.require_lab(docker_engine, name).subnet[1]
     images = workload_images(docker_engine, lab)
@@ -97,7 +97,6 @@ def production(
         running = Production(lab, lab_user.env() | {"HCLOUD_ENDPOINT": api.endpoint})
         running.run("backup", expect=0)
         yield running
-    lab_user.run("down", name=name)
 
 
 @pytest.fixture(autouse=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -44,6 +45,10 @@ class LabUser:
         result = wait_for_lab_command(self.start(command, *arguments, name=name))
         assert result.status == expect, f"drkit lab {command}: {result.status}\n{result.out}\n{result.err}"
         return result
+
+
+StartLab = Callable[..., dict[str, Any]]
+"""Takes the end of a lab's name and the options of ``drkit lab up``, and returns the lab's status."""
 
 
 def wait_for_lab_command(child: subprocess.Popen[str]) -> CommandResult:
