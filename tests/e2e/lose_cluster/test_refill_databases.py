@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
@@ -134,6 +135,8 @@ def rebuilt_wiki(
 
         with pytest.raises(TargetNotEmpty, match="the cluster that the backup was taken from"):
             refill(old, old_is_dead=True, volumes="backup")
+
+    shutil.rmtree(directory / "pages")  # the volume is lost with its node
 
     with live_wiki(directory, lab_directory) as new:
         new.site = replace(new.site, vaults=old.site.vaults)
