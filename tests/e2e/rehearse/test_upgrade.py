@@ -109,21 +109,22 @@ def _leaves_production_alone_and_no_server(production: Production, docker_engine
     assert running_lab.list_restored_nodes(docker_engine, topology) == {}
 
 
-def test_upgrade_names_the_lost_patch_and_the_broken_pod(production: Production, tmp_path: Path) -> None:
+def test_k3s_upgrade_loses_the_coredns_patch(production: Production) -> None:
     assert "cannot be upgraded" in production.run("rehearse", "--k3s", "v1.99.0+k3s1", expect=16)
-    file = tmp_path / "upgrade.yaml"
-    file.write_text(_BAD_UPGRADE)
+    report = json.loads(production.run("rehearse", "--k3s", NEXT_VERSION, "--json", expect=20))
+    findings = report["findings"]
+    verdict = report["verdict"]
+    problems = [(item["code"], item["subject"]) for item in findings if item["severity"] in {"warning", "error"}]
+    assert problems == [("lost patch", "Deployment kube-system/coredns")], findings
+    assert "database/postgres/main-db/docfast" in {item["subject"] for item in findings if item["message"] == "equal"}
+    outages = {series["kind"]: series["longest"] for series in verdict["series"]}
+    assert outages.keys() == {"http", "sql-write", "dns", "kube-api", "control"}
+    assert (outages["kube-api"] > 0, verdict["outcome"]) == (True, "passed"), verdict["reasons"]
 
-    upgrade = ("--k3s", NEXT_VERSION, "--apply", str(file))
-    output = production.run("rehearse", *upgrade, "--timeout", "60s", "--json", expect=20)
 
+def test_applied_file_is_isolated_and_its_broken_pod_is_named(production: Production, tmp_path: Path) -> None:
+    (file := tmp_path / "upgrade.yaml").write_text(_BAD_UPGRADE)
+    output = production.run("rehearse", "--apply", str(file), "--timeout", "20s", expect=20)
     assert "ErrImageNeverPull" in output
     assert "into-the-live-bucket could affect production" in output
-
-    findings = json.loads(output)["findings"]
-    assert [item["subject"] for item in findings if item["code"] == "lost patch"] == ["Deployment kube-system/coredns"]
-    assert "database/postgres/main-db/docfast" in {item["subject"] for item in findings if item["message"] == "equal"}
-
-    outages = {series["kind"]: series["longest"] for series in json.loads(output)["verdict"]["series"]}
-    assert outages.keys() == {"http", "sql-write", "dns", "kube-api", "control"}
-    assert outages["kube-api"] > 0
+    assert "lost patch" not in output
