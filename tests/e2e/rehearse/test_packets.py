@@ -8,6 +8,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -269,13 +270,15 @@ def test_lookups_stay_inside_and_name_the_attempts(rehearsal: Rehearsal) -> None
     machines.forget_entries(node, [entry for entry in machines.read_record(node) if entry.port in {587, 7844}])
     until(lambda: {text for text in attempts() if ":" in text} == {text for text in expected if "7844" in text})
 
-    with socket.socket(type=socket.SOCK_DGRAM) as nameserver:
+    with socket.socket(type=socket.SOCK_DGRAM) as nameserver, ThreadPoolExecutor() as background:
         nameserver.bind((NAMESERVER, 53))
-        nameserver.settimeout(30)
-        rehearsal.run("", "getent ahostsv4 images.example.com >/answer 2>&1 &")
+        nameserver.settimeout(0.1)
+        lookup = background.submit(rehearsal.run, "", "RES_OPTIONS=attempts:5 getent ahostsv4 images.example.com")
 
-        query, sentry = nameserver.recvfrom(512)
-        record = b"\xc0\x0c\0\1\0\1\0\0\0\5\0\4" + socket.inet_aton(INTERNET)
-        nameserver.sendto(query[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + query[12:] + record, sentry)
+        while not lookup.done():  # the machine asks again if an answer is late
+            with suppress(TimeoutError):
+                query, sentry = nameserver.recvfrom(512)
+                record = b"\xc0\x0c\0\1\0\1\0\0\0\5\0\4" + socket.inet_aton(INTERNET)
+                nameserver.sendto(query[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + query[12:] + record, sentry)
 
-    until(lambda: rehearsal.run("", "cat /answer").startswith(INTERNET))
+    assert lookup.result().startswith(INTERNET)

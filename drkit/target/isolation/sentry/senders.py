@@ -119,7 +119,13 @@ def _came_over_ssh(process: Path) -> bool:
         return True
 
     parent = re.search(r"(?m)^PPid:\s*(?P<pid>[1-9]\d*)$", _read(process / "status"))
-    return parent is not None and _came_over_ssh(_PROC / parent["pid"])
+    if parent is None:
+        return False
+
+    try:
+        return _came_over_ssh(_PROC / parent["pid"])
+    except OSError:  # the parent has just ended, and the process keeps its own rights
+        return False
 
 
 def _read(file: Path) -> str:
