@@ -58,10 +58,12 @@ test: setup ## lint, run the quick tests, and lose and restore a cluster if Dock
 	fi
 
 # The one lab of the quick stage is left out: the slow ones lose and restore a cluster twice.
+# The other slow tests come after the labs. Beside them, they would starve, and the labs would take twice as long.
 test-ci: setup ## lint, and run the quick and the slow tests
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) stages STAGES='quick slow' LAB_STAGES=slow CHECKS='lint docs'
+	@$(MAKE) --jobs=2 stages-labs stages-processes STAGES=quick LAB_STAGES=slow CHECKS='lint docs' WORKERS=1
+	@$(MAKE) stages-processes stages-alone STAGES=slow
 
 # By default, a run is named after the contents of the checkout, so that a change starts a new one.
 RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
@@ -80,10 +82,13 @@ test-release: setup ## run the matrices of systems and versions, the full year, 
 	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
 
 # A lab mostly waits, and the other tests use the processors meanwhile.
-.PHONY: stages stages-labs stages-processes
+.PHONY: stages stages-labs stages-processes stages-alone
 stages:
 	@$(MAKE) --jobs=2 stages-labs stages-processes
-	@$(if $(filter-out quick,$(STAGES)),$(PYTEST) $(STAGES:%=--stage=%) -m alone --junit-xml=build/alone.xml)
+	@$(if $(filter-out quick,$(STAGES)),$(MAKE) stages-alone)
+
+stages-alone:
+	@$(PYTEST) $(STAGES:%=--stage=%) -m alone --junit-xml=build/alone.xml
 
 LAB_STAGES = $(STAGES)
 
@@ -98,7 +103,7 @@ WORKERS = 3
 stages-processes:
 	@$(if $(CHECKS),tools/in-background $(MAKE) $(CHECKS))
 	@tools/in-background tools/tmp-in-memory $(PYTEST) $(STAGES:%=--stage=%) -m 'not (docker or alone)' \
-		--junit-xml=build/processes.xml --numprocesses=$(WORKERS) --dist=loadfile --max-worker-restart=0
+		--junit-xml=build/processes-$(lastword $(STAGES)).xml --numprocesses=$(WORKERS) --dist=loadfile --max-worker-restart=0
 
 .PHONY: fuzz replay
 MINUTES ?= 30

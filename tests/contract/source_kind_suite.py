@@ -37,7 +37,7 @@ from drkit.steps.request import RestoreRequest
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import KIND_NAMES, NEIGHBOR, EveryKind, every_kind
-from tests.support.stages import not_applicable
+from tests.support.stages import not_applicable, variants
 
 FAULTS = {
     "open": "no progress",
@@ -156,7 +156,7 @@ def require_refusal(world: EveryKind) -> LossNotAccepted:
     return refused.value
 
 
-@pytest.mark.parametrize("kind", KIND_NAMES)
+@pytest.mark.parametrize("kind", variants(KIND_NAMES, main=["manifests", "database", "volumes", "notes"]))
 class SourceKindSuite:
     @pytest.fixture
     def world(

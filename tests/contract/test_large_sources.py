@@ -65,14 +65,10 @@ def digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-_SLOWEST_KINDS = ("manifests", "database", "command")
-"""Each of these takes about a minute of CPU time or more."""
-
-
 def cases() -> Iterator[object]:
     for kind in KINDS:
         if kind not in WITHOUT_BULK:
-            stage = pytest.mark.hours if kind in _SLOWEST_KINDS else pytest.mark.slow
+            stage = pytest.mark.slow if kind == "volumes" else pytest.mark.hours
             yield pytest.param(kind, beyond_buffers, marks=stage)
 
     for kind in ("datastore", "command"):  # one from a node, and one from a pod

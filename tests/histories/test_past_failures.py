@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 _STORIES = sorted(file.stem for file in Path(__file__).with_name("failures").glob("*.story"))
 
 
-@pytest.mark.parametrize("name", variants(_STORIES, in_ci=["applications"]))
+@pytest.mark.parametrize("name", variants(_STORIES, main=["applications"]))
 def test_story_breaks_no_promise(name: str) -> None:
     """Each story needs a cluster of its own. So the one for CI has many past failures side by side."""
     story = parse_story((Path(__file__).with_name("failures") / f"{name}.story").read_text())

@@ -134,14 +134,23 @@ def _schema(server: CaseServer) -> str:
     return re.sub(r"\\(un)?restrict .*", "", subprocess.check_output(argv, text=True))
 
 
-@pytest.mark.parametrize(("route", "exists"), [("dsn", False), ("pod", True)])
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_load_runs_expressions_without_privileges(
-    source: CaseServer, target: CaseServer, attack: str, route: str, exists: bool
+def test_load_runs_expressions_without_privileges(source: CaseServer, target: CaseServer, attack: str) -> None:
+    target.create(options="owner shop")
+    _assert_attack_fails(source, target, attack, route="pod")
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_load_into_a_new_database_runs_expressions_without_privileges(
+    source: CaseServer, target: CaseServer, attack: str
 ) -> None:
+    _assert_attack_fails(source, target, attack, route="dsn")
+
+
+def _assert_attack_fails(source: CaseServer, target: CaseServer, attack: str, *, route: str) -> None:
     _create(source, ATTACKS[attack])
-    if exists:
-        target.create(options="owner shop")
+
     result = back_up(source.access(route)).restore(target.access(route))
     assert (result.refused, result.warnings) == ([], [])
     assert _privileges_of_traps(target) == {"f"}

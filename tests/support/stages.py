@@ -24,12 +24,12 @@ def stage_of(item: pytest.Item) -> str:
     return next((marker.name for marker in item.iter_markers() if marker.name in STAGES), "quick")
 
 
-def variants(values: Iterable[Any], *, in_ci: Collection[Any], others: str = "hours") -> list[Any]:
-    """Return the values of a test's parameter. All but those in ``in_ci`` belong to the stage ``others``."""
+def variants(values: Iterable[Any], *, main: Collection[Any], others: str = "hours") -> list[Any]:
+    """Return the values of a test's parameter. Those in ``main`` keep the test's stage, and the rest get ``others``."""
     values = list(values)
-    assert all(value in values for value in in_ci)
+    assert all(value in values for value in main)
 
-    return [value if value in in_ci else pytest.param(value, marks=getattr(pytest.mark, others)) for value in values]
+    return [value if value in main else pytest.param(value, marks=getattr(pytest.mark, others)) for value in values]
 
 
 def not_applicable(reason: str) -> NoReturn:

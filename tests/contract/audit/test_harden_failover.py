@@ -38,7 +38,7 @@ from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.lab.hollow_cluster import AGENTS, NAMES, SERVER, HollowCluster, hollow_cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(600)]
 
 LAB = ROOT / "lab/drkit_lab"
 VALUES = {"REPLICAS": "2", "NODES": "10.0.0.0/16", "CLUSTER_DNS": "None", "HOST": "localhost"}
@@ -196,7 +196,6 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: 
     owner.run("harden", "--plan")
 
 
-@pytest.mark.hours
 def test_failed_step_reverts_all_earlier_ones(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     owner.cluster.api.patch(f"/api/v1/nodes/{SERVER}/status", {"status": {"allocatable": {"cpu": "1m"}}})
     monkeypatch.setattr(rollout, "HEALTHY_SECONDS", 20)
@@ -212,7 +211,6 @@ def test_failed_step_reverts_all_earlier_ones(owner: Owner, monkeypatch: pytest.
     assert owner.state() == before | {AGENTS[0]: override.read_text()}
 
 
-@pytest.mark.hours
 def test_defaults_are_hardened_and_other_tools_keep_their_objects(owner: Owner) -> None:
     api = owner.cluster.api
     pooler = "/apis/postgresql.cnpg.io/v1/namespaces/postgres/poolers/main-db-pooler"
@@ -273,7 +271,6 @@ def page(owner: Owner) -> Iterator[None]:
         server.shutdown()
 
 
-@pytest.mark.hours
 @pytest.mark.usefixtures("page")
 def test_drills_before_and_after_are_drawn_and_accepted(owner: Owner, tmp_path: Path) -> None:
     options = ("--confirm", "shop", "--force", "backup-age")
@@ -298,7 +295,6 @@ def test_drills_before_and_after_are_drawn_and_accepted(owner: Owner, tmp_path: 
     assert published.count("failover.svg") == 1
 
 
-@pytest.mark.hours
 @pytest.mark.usefixtures("page")
 def test_night_needs_redundancy_and_skips_what_it_cannot_run(owner: Owner) -> None:
     cluster = owner.cluster

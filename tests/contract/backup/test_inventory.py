@@ -30,7 +30,7 @@ from tests.support.postgres import versions
 from tests.support.volume_site import CLAIMS
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 _CONTROL_GROUPS = Path("/sys/fs/cgroup")
 

@@ -263,7 +263,7 @@ def test_fixture_keeps_the_refusals_of_the_command(cluster: DrillCluster) -> Non
     assert not cluster.recorded()
 
 
-@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGKILL], in_ci=[signal.SIGINT]))
+@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGKILL], main=[signal.SIGINT]))
 def test_fault_is_reverted_when_pytest_ends(cluster: DrillCluster, number: signal.Signals) -> None:
     cluster.replace_after = None
     tests = cluster.start_pytest("--drkit-production=drills", duration="10m")

@@ -42,7 +42,7 @@ from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.processes import command_line
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture

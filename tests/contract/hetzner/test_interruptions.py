@@ -82,7 +82,7 @@ def replacing_old_servers(api: HetznerStandIn) -> DesiredResources:
 SITUATIONS = (beside_old_cluster, after_total_loss, replacing_old_servers)
 
 
-@pytest.mark.parametrize("make_desired", variants(SITUATIONS, in_ci=[replacing_old_servers]))
+@pytest.mark.parametrize("make_desired", variants(SITUATIONS, main=[replacing_old_servers]))
 def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
     make_desired: Callable[[HetznerStandIn], DesiredResources],
 ) -> None:
@@ -106,7 +106,7 @@ def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
                 assert project_state(api) == destroyed, f"destroy killed after call {number}"
 
 
-@pytest.mark.parametrize("make_desired", variants(SITUATIONS, in_ci=[beside_old_cluster]))
+@pytest.mark.parametrize("make_desired", variants(SITUATIONS, main=[beside_old_cluster]))
 def test_destroy_cleans_up_a_restore_killed_at_any_call(
     make_desired: Callable[[HetznerStandIn], DesiredResources],
 ) -> None:

@@ -17,7 +17,7 @@ from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.vault.storage_box import client, install_key, sftp, ssh
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture(scope="module")

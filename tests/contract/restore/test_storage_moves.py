@@ -18,7 +18,7 @@ from tests.support.lab.planes import Plane, plane
 from tests.support.restore.step_runner import ETCD, MACHINE, StepRunner, make_config, make_plan
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 NFS_PROVISIONER = """
 apiVersion: apps/v1
@@ -66,7 +66,6 @@ def cluster() -> Iterator[Plane]:
         yield running
 
 
-@pytest.mark.hours
 def test_interrupted_move_of_an_nfs_server_continues(cluster: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
     volume, _ = hosts.nfs_storage("default/media", server="10.0.0.2", path="/srv/nfs/media")
     on_nas, _ = hosts.nfs_storage("default/nas", server="10.0.0.20", path="/media")

@@ -51,7 +51,7 @@ from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.several_vaults import BOTH, Source, Vaults
 from tests.support.volume_site import NODES, Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 NODE = LocalNode("k3s-w1")
@@ -237,7 +237,6 @@ def test_failure_of_all_archives_names_each_vault(damaged_site: TwoVaultSite) ->
     assert not list((damaged_site.directory / "out").iterdir())
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("options", [(), ("latest",), ("--deep",), ("latest", "--deep")], ids=" ".join)
 def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, options: tuple[str, ...]) -> None:
     """Each archive gets its own result, and ``--from-vault`` restricts the run to one vault."""

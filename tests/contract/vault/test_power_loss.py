@@ -23,7 +23,7 @@ from tests.support.streams import read
 from tests.support.vault.repositories import PASSPHRASE, remote_repository
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from drkit.sources.volumes.steps import LoadVolume, MergeFiles
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.volume_site import NAME, SOURCE, VolumeSite, contents, mounted, settle
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"

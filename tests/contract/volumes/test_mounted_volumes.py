@@ -34,7 +34,7 @@ from tests.support.vault.engines import run_backup
 from tests.support.vault.several_vaults import Vaults
 from tests.support.volume_site import NAME, VOLUMES, Cluster, VolumeSite, contents, volume
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 PODS = resource("pods", "Pod")

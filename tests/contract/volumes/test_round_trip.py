@@ -31,7 +31,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners 
 
 
 @needs_root
-@pytest.mark.parametrize("route", variants(["site", "over_ssh", "relayed"], in_ci=["relayed"]))
+@pytest.mark.parametrize("route", variants(["site", "over_ssh", "relayed"], main=["relayed"]))
 def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.FixtureRequest, route: str) -> None:
     site: VolumeSite = request.getfixturevalue(route)
     create_unusual_files(site.root)

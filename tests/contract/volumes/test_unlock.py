@@ -13,7 +13,7 @@ from drkit_lab.packages import find_borg
 from tests.support.volume_site import SOURCE, VolumeSite
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 def run(site: VolumeSite, *arguments: str) -> Result:

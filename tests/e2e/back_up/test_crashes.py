@@ -40,7 +40,7 @@ KILL_POINTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
 }
 
 
-@pytest.mark.parametrize("moment", variants(KILL_POINTS, in_ci=["with data in the vault", "before the descriptor"]))
+@pytest.mark.parametrize("moment", variants(KILL_POINTS, main=["with data in the vault", "before the descriptor"]))
 def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     site: Site, database: Callable[..., str], small_database: str, moment: str
 ) -> None:
@@ -66,7 +66,7 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     assert archived_ids == {point["id"] for point in points}, "the killed run left archives behind"
 
 
-@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], in_ci=[signal.SIGTERM]))
+@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], main=[signal.SIGTERM]))
 def test_interrupted_backup_exits_130_and_removes_its_archives(
     site: Site, database: Callable[..., str], small_database: str, number: signal.Signals
 ) -> None:
@@ -165,7 +165,7 @@ def _has_sessions(site: Site, database: str) -> bool:
     return row is not None and row[0] > 0
 
 
-@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], in_ci=[signal.SIGINT]))
+@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], main=[signal.SIGINT]))
 def test_interrupted_restore_drops_the_staging_database_and_can_resume(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], number: signal.Signals
 ) -> None:

@@ -22,7 +22,7 @@ from tests.support.processes import descendants, is_alive
 from tests.support.site import Site, finish
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 _WAITING = "select 1 from pg_stat_activity where datname = %s and wait_event_type = 'Lock'"
@@ -81,7 +81,6 @@ def silent_server() -> Iterator[socket.socket]:
         yield server
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("table", ["pg_extension", "customer"])
 def test_backup_leaves_the_queue_of_a_database_lock(site: Site, small_database: str, table: str) -> None:
     site.write({"shop": small_database})
@@ -123,7 +122,6 @@ def wait_for_message(child: subprocess.Popen[str], text: str) -> None:
     assert any(text in line for line in child.stderr)
 
 
-@pytest.mark.hours
 def test_waits_for_the_locks_of_a_vault_end(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")

@@ -18,7 +18,7 @@ from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 ODD_NAMES = [
@@ -62,7 +62,6 @@ def test_failure_of_every_database_creates_no_complete_point(site: Site) -> None
     )
 
 
-@pytest.mark.hours
 def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
     site: Site, small_database: str, database: Callable[..., str]
 ) -> None:
@@ -95,7 +94,7 @@ def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
     site.run("verify", "--deep")
 
 
-@pytest.mark.parametrize("is_large", [pytest.param(False, marks=pytest.mark.hours), True], ids=["small", "large"])
+@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
 def test_dump_is_repeated_after_its_server_restarted(
     site: Site, database: Callable[..., str], *, is_large: bool
 ) -> None:
@@ -124,7 +123,6 @@ def test_wrong_port_is_reported_after_the_retries(site: Site, small_database: st
     assert "retrying in 1 s" in result.err
 
 
-@pytest.mark.hours
 def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str]) -> None:
     name = database("create table doomed as select generate_series(1, 1000) as id; create table kept (id int)")
     site.write({"shop": name})
@@ -149,7 +147,6 @@ def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str])
         assert connection.execute("select to_regclass('public.doomed')").fetchone() == (None,)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     "statement", ["truncate prices; insert into prices select 2, 2", "alter table prices alter b type text"]
 )
@@ -197,7 +194,6 @@ def _drop_in_background(connection: psycopg.Connection[tuple[object, ...]]) -> C
     return thread.join
 
 
-@pytest.mark.hours
 def test_unusual_names_are_backed_up_verified_and_restored(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
@@ -246,7 +242,6 @@ def test_unusual_names_are_backed_up_verified_and_restored(
                 server.execute(sql.SQL("drop role if exists {}").format(sql.Identifier(role)))
 
 
-@pytest.mark.hours
 def test_unprivileged_user_backs_up_roles_without_passwords(site: Site, database: Callable[..., str]) -> None:
     name = database(
         "create table t (id int); create role plain login password 'plain-secret'; alter table t owner to plain"

@@ -40,7 +40,7 @@ from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
 
 __all__ = ["retry_clock", "seaweedfs"]
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("retry_clock")]
+pytestmark = [pytest.mark.hours, pytest.mark.usefixtures("retry_clock")]
 
 RESTART = 30
 """Seconds."""

@@ -297,7 +297,7 @@ def test_replaced_archive_makes_the_point_incomplete(site: Site, small_database:
 
 
 @pytest.mark.parametrize(
-    "command", variants([["verify"], ["verify", "latest"], ["verify", "--deep"]], in_ci=[["verify"]])
+    "command", variants([["verify"], ["verify", "latest"], ["verify", "--deep"]], main=[["verify"]])
 )
 def test_flipped_bit_fails_every_kind_of_verification(
     site: Site, database: Callable[..., str], command: list[str]

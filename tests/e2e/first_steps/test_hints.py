@@ -26,7 +26,7 @@ from tests.support.site import CommandResult, Site, finish
 from tests.support.volume_site import NAME, volume_site
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 CONFIG = ".config/drkit/drkit.yaml"
 INIT = ("init", "--database", "shop", "--vault", "vault")
@@ -154,7 +154,6 @@ def test_hints_of_the_status_lead_to_safe(blank: Site) -> None:
     assert status.out.startswith("shop: SAFE")
 
 
-@pytest.mark.hours
 def test_owner_who_may_not_create_a_database(blank: Site) -> None:
     blank.run(*INIT, "--config-only")
     blank.run("backup")
@@ -178,7 +177,6 @@ def first_statement(error: str) -> str:
     return statement[0]
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("file", ["wrong-key", "wrong-key.pub"])
 def test_wrong_key_is_named_as_typed(shop: Site, tmp_path: Path, file: str) -> None:
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "wrong-key"], check=True)
@@ -186,7 +184,6 @@ def test_wrong_key_is_named_as_typed(shop: Site, tmp_path: Path, file: str) -> N
     assert f"error: {tmp_path / file}" in error
 
 
-@pytest.mark.hours
 def test_restore_on_a_blank_machine_continues_after_ctrl_c(
     shop: Site, site: Site, absent_database: Callable[..., str]
 ) -> None:
@@ -209,7 +206,6 @@ def test_restore_on_a_blank_machine_continues_after_ctrl_c(
     assert count_orders(site, target) == 100
 
 
-@pytest.mark.hours
 def test_path_as_the_pod_sees_it(site: Site) -> None:
     with volume_site(site.path) as volume:
         site.environment |= {name: str(site.path / name) for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME")}

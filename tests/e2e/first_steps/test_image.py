@@ -56,7 +56,7 @@ subprocess.run([programs / server, "--version"], check=True)
 """
 
 
-@pytest.mark.parametrize("machine", variants(["x86_64", "aarch64"], in_ci=[platform.machine()], others="release"))
+@pytest.mark.parametrize("machine", variants(["x86_64", "aarch64"], main=[platform.machine()], others="release"))
 def test_database_is_backed_up_verified_and_restored_in_the_image(machine: str) -> None:
     output = subprocess.check_output([ROOT / "tools/check-image", build_image(machine)], text=True)
     assert f"passed on {machine} as user 10001" in output

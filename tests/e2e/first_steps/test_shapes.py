@@ -25,7 +25,7 @@ HOST_STEPS = {
 """Without steps that name these, a ready plan would be wrong."""
 
 
-@pytest.mark.parametrize("name", variants(SHAPES, in_ci=list(SHAPES)[::7], others="release"))
+@pytest.mark.parametrize("name", variants(SHAPES, main=list(SHAPES)[::7], others="release"))
 def test_shape_is_ready_or_names_its_manual_steps(owner: Site, network: HollowNetwork, name: str) -> None:
     shape = SHAPES[name]
 

@@ -34,7 +34,7 @@ from tests.support.restore.step_runner import StepRunner, make_plan
 from tests.support.waiting import until
 
 # Building the control plane needs the same tools as the lab.
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 CLUSTERS = "/apis/postgresql.cnpg.io/v1/clusters"
 POOLERS = "/apis/postgresql.cnpg.io/v1/poolers"
@@ -148,7 +148,6 @@ def test_pods_wait_at_the_gate_and_their_workloads_are_unchanged(exported: Expor
         assert runner.texts("warning") == []
 
 
-@pytest.mark.hours
 def test_missing_object_is_named_and_changed_object_warns(
     exported: Exported, new_cluster: Plane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,7 +184,6 @@ def operator() -> list[Object]:
     ]
 
 
-@pytest.mark.hours
 def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
     with plane() as old:
         old.make(operator())
@@ -218,7 +216,6 @@ def test_cluster_of_another_restore_is_refused(exported: Exported, new_cluster: 
     assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
 
 
-@pytest.mark.hours
 def test_namespace_is_restored_under_another_name(exported: Exported, new_cluster: Plane) -> None:
     with step_runner(exported, new_cluster, namespaces=(("shop", "store"),)) as runner:
         runner.run("apply")
@@ -250,7 +247,6 @@ def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: E
         reapply_patches(new_cluster.api, [ObjectPatch.model_validate({**patch, "kind": "Unheard"})])
 
 
-@pytest.mark.hours
 def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane) -> None:
     node = LocalNode("server-1")
     with ExitStack() as stack:

@@ -29,7 +29,7 @@ from drkit.steps.survey import Survey
 from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 __all__ = ["shop_files"]
 
@@ -63,7 +63,6 @@ def refusal(history: ServerHistory, reason: str, at: datetime | None = None) -> 
     return restore.value
 
 
-@pytest.mark.hours
 def test_a_dropped_database_comes_back_with_its_last_commit_and_stops_no_other(history: ServerHistory) -> None:
     history.create("blog")
     history.configure({"shop": "shop", "blog": "blog"})
@@ -80,7 +79,6 @@ def test_a_dropped_database_comes_back_with_its_last_commit_and_stops_no_other(h
     assert offered_times(refusal(history, "its WAL ends before that", datetime.now(UTC)))[0] < before
 
 
-@pytest.mark.hours
 def test_a_database_that_was_recreated_names_the_last_state_of_the_earlier_one(history: ServerHistory) -> None:
     history.write(1)
     history.sql("drop database shop", database="postgres")
@@ -91,7 +89,6 @@ def test_a_database_that_was_recreated_names_the_last_state_of_the_earlier_one(h
     assert history.restored(datetime.fromisoformat(step.warnings[0].split("--at ")[1])) == [0, 1]
 
 
-@pytest.mark.hours
 def test_a_renamed_database_and_a_changed_configuration_keep_their_wal(history: ServerHistory) -> None:
     before = history.write(1)
     history.sql("alter database shop rename to store", database="postgres")
@@ -120,7 +117,6 @@ def test_each_time_is_recovered_on_the_timeline_that_was_current(history: Server
     refusal(history, "its WAL ends before that", datetime.now(UTC))
 
 
-@pytest.mark.hours
 def test_a_server_that_comes_back_empty_is_restored_only_on_request(history: ServerHistory) -> None:
     history.write(1)
     history.wait_for_receiver()
@@ -135,7 +131,6 @@ def test_a_server_that_comes_back_empty_is_restored_only_on_request(history: Ser
     assert history.restored() == [7]
 
 
-@pytest.mark.hours
 def test_an_undo_reaches_the_lost_server_and_ends_the_alarm(history: ServerHistory) -> None:
     history.write(1)
     history.wait_for_receiver()
@@ -156,7 +151,6 @@ def test_an_undo_reaches_the_lost_server_and_ends_the_alarm(history: ServerHisto
     assert not history.wal.changed_histories()
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(("saw_failover", "rows"), [(True, [0, 1]), (False, [0])])
 def test_an_old_primary_that_comes_back_is_an_alarm(
     history: ServerHistory, saw_failover: bool, rows: list[int]
@@ -182,7 +176,6 @@ def test_a_server_that_was_rolled_back_and_has_overtaken_the_archive_is_an_alarm
     assert history.restored(allow_data_loss=True) == [0, 2]
 
 
-@pytest.mark.hours
 def test_new_tablespaces_prepared_transactions_and_closed_databases_are_recovered(history: ServerHistory) -> None:
     history.run("mkdir", space := history.new_path())
     history.sql(f"create tablespace fast location '{space}'", "alter table items set tablespace fast")
@@ -194,7 +187,6 @@ def test_new_tablespaces_prepared_transactions_and_closed_databases_are_recovere
     assert history.restored() == [0, 1]
 
 
-@pytest.mark.hours
 def test_large_segments_missing_locales_and_the_other_cpu(
     blank: ServerHistory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,7 +249,6 @@ def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeyp
         step.describe()
 
 
-@pytest.mark.hours
 def test_a_name_in_another_encoding_and_an_unknown_time_zone_stop_nothing(history: ServerHistory) -> None:
     history.sql("create database latin template template0 encoding 'LATIN1'")
     history.sql('create database "café"', database="latin")
@@ -279,7 +270,6 @@ def test_a_missing_secret_costs_only_its_own_stream(history: ServerHistory) -> N
     assert {name: bool(result.error) for name, result in history.wal.back_up().items()} == {"lost": True, "shop": False}
 
 
-@pytest.mark.hours
 def test_a_server_that_hangs_or_is_down_is_not_blamed_on_the_role(
     history: ServerHistory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -293,7 +283,6 @@ def test_a_server_that_hangs_or_is_down_is_not_blamed_on_the_role(
             history.stop()
 
 
-@pytest.mark.hours
 def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> None:
     history.write(1, padding=500_000)
     archiver = history.store_batch()
@@ -307,7 +296,6 @@ def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> 
     assert history.restored() == [0, 1, 2]
 
 
-@pytest.mark.hours
 def test_a_backup_without_any_dump_still_archives_the_wal(history: ServerHistory) -> None:
     history.kill_archiver()
     before = history.write(1)
@@ -318,7 +306,6 @@ def test_a_backup_without_any_dump_still_archives_the_wal(history: ServerHistory
     assert history.restored(before) == [0, 1]
 
 
-@pytest.mark.hours
 def test_a_bulk_load_with_minimal_wal_is_followed_by_a_base_backup(history: ServerHistory) -> None:
     history.kill_archiver()
     until(lambda: not history.sql("select active from pg_replication_slots"), every=0.05)
@@ -347,7 +334,6 @@ def test_a_damaged_batch_costs_only_the_commits_from_it_on(history: ServerHistor
     assert history.restored(offered_times(failure.value)[0]) == [0, 1]
 
 
-@pytest.mark.hours
 def test_a_prepared_transaction_does_not_block_the_verification(history: ServerHistory) -> None:
     history.sql("begin; truncate items; prepare transaction 'locking'")
     history.store_batch()
@@ -355,7 +341,6 @@ def test_a_prepared_transaction_does_not_block_the_verification(history: ServerH
     assert verify_time(history.archive, windows, windows[-1].end) == []
 
 
-@pytest.mark.hours
 def test_a_server_whose_clock_is_behind_is_not_restored_from_its_dump(
     history: ServerHistory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -366,7 +351,6 @@ def test_a_server_whose_clock_is_behind_is_not_restored_from_its_dump(
     assert history.restored() == [0, 1]
 
 
-@pytest.mark.hours
 def test_a_login_that_works_only_for_its_own_database_is_enough(history: ServerHistory) -> None:
     history.kill_archiver()
     (history.data / "pg_hba.conf").write_text("local shop,replication all trust\nlocal all all password\n")
@@ -376,7 +360,6 @@ def test_a_login_that_works_only_for_its_own_database_is_enough(history: ServerH
     assert not history.wal.back_up()["shop"].error
 
 
-@pytest.mark.hours
 def test_a_replay_that_hangs_has_a_deadline(history: ServerHistory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ScratchSeed, "prepare", lambda *_: "exec sleep 600")
     monkeypatch.setattr(type(history.site.config), "stall_seconds", lambda *_: 1.0)

@@ -289,7 +289,7 @@ class RecoveryModel(RuleBasedStateMachine):
 @pytest.mark.parametrize(
     "histories",
     [
-        pytest.param(_FEW, marks=pytest.mark.slow, id="few"),
+        pytest.param(_FEW, marks=pytest.mark.hours, id="few"),
         pytest.param(_MANY, marks=[pytest.mark.release, pytest.mark.timeout(_MANY * _SECONDS_PER_HISTORY)], id="many"),
     ],
 )

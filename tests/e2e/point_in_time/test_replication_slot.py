@@ -27,7 +27,7 @@ from tests.support.postgres.archived_server import Shop, shop
 from tests.support.schedule.schedulers import running_scheduler, stop_scheduler
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 __all__ = ["shop"]
@@ -70,7 +70,6 @@ def test_scheduler_drops_the_slot_when_archiving_is_turned_off(shop: Shop) -> No
     assert shop.sql("select slot_name from pg_replication_slots") == "standby"
 
 
-@pytest.mark.hours
 def test_slot_of_a_removed_entry_is_dropped_once_its_server_answers(
     shop: Shop, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -86,7 +85,6 @@ def test_slot_of_a_removed_entry_is_dropped_once_its_server_answers(
     assert shop.sql(_SLOTS) == 0
 
 
-@pytest.mark.hours
 def test_slot_that_is_not_found_is_not_reported_as_dropped(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
     """In a pod, the key of a removed entry passes to the next entry, and so leads to another server."""
     archive_now(shop.archive, shop.stream)
@@ -105,7 +103,6 @@ def test_uninstalling_drops_the_slot_even_if_the_vault_is_lost(shop: Shop) -> No
         assert shop.sql(_SLOTS) == 0
 
 
-@pytest.mark.hours
 def test_a_wrong_clock_stops_the_archiving_but_keeps_the_slot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     archive_now(shop.archive, shop.stream)
     until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
@@ -122,7 +119,6 @@ def test_a_slot_may_not_fill_more_than_half_of_the_volume(shop: Shop) -> None:
             replace(primary, volume_bytes=2 * 1024**3 - 2).require_safe_settings(session)
 
 
-@pytest.mark.hours
 def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(shop: Shop) -> None:
     shop.site.run("backup")
     archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))
@@ -137,7 +133,6 @@ def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(sho
     assert "has dropped its slot" in " ".join(shop.site.run("schedule", "wal-lag", expect=3).err.split())
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("spool_is_full", [False, True])
 def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, spool_is_full: bool
@@ -166,7 +161,6 @@ def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     assert maintenance.continuous_status(shop.archive, datetime.now(UTC))[0].problem == ""
 
 
-@pytest.mark.hours
 def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> None:
     with shop.stream.connect() as primary, primary.session() as session:
         tight = replace(primary, free_bytes=lambda: _NEEDED - 32 * 1024**2)
@@ -178,7 +172,6 @@ def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> No
         tight.require_safe_settings(session)
 
 
-@pytest.mark.hours
 def test_the_free_space_is_read_in_the_pod(shop: Shop) -> None:
     pod = DatabaseInPod(LocalPod(shop.server, shop.home / "data"), "space", "pod", "postgres")
     assert free_wal_bytes(pod) == pytest.approx(shutil.disk_usage(shop.home).free, rel=0.1)

@@ -22,7 +22,7 @@ from drkit.sources.postgres.wal.verification import choose_time, compare_with_du
 from drkit.sources.postgres.wal.windows import RecoveryWindow, recovery_windows
 from tests.support.postgres.archived_server import Shop, shop
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 __all__ = ["shop"]
@@ -60,7 +60,6 @@ def _archive_writes(shop: Shop, notes: str) -> list[datetime]:
     return times
 
 
-@pytest.mark.hours
 def test_any_time_of_the_last_day_is_chosen_and_passes(shop: Shop) -> None:
     shop.sql("begin", "insert into notes (note) values ('aborted')", "rollback")
     _archive_writes(shop, "ab")
@@ -102,7 +101,6 @@ def test_a_lost_commit_is_found(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> 
     assert "are committed; on the primary" in problem
 
 
-@pytest.mark.hours
 def test_an_index_that_misses_rows_fails_the_verification(shop: Shop) -> None:
     ready = "update pg_index set indisready = {} where indexrelid = 'notes_pkey'::regclass"
     shop.sql(ready.format("false"), "insert into notes (note) values ('not indexed')", ready.format("true"))

@@ -17,7 +17,7 @@ from tests.support.kube.database_servers import PASSWORD, bson, mongo_server, re
 from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 AWKWARD = """
 CREATE DATABASE app; USE app; SET GLOBAL log_bin_trust_function_creators = 1, SESSION innodb_strict_mode = 0;
@@ -96,7 +96,7 @@ def make_certificate(pod: CommandPod) -> str:
     return str(path)
 
 
-@pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.hours)])
+@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
 def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     sql = partial(run_sql, pod, preset)
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
@@ -124,7 +124,6 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
     assert "loses the values of `app`.`moods`.`mood`" in str(entry.details["warnings"])
 
 
-@pytest.mark.hours
 def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
     sql = partial(run_sql, pod, "mariadb")
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
@@ -154,7 +153,6 @@ def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, t
     assert "hunter2" not in str(verified)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.release)])
 def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     sql = partial(run_sql, pod, preset)
@@ -196,7 +194,6 @@ def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str)
         assert "other.t" in pod.back_up(preset=preset).details["counts"]
 
 
-@pytest.mark.hours
 def test_mariadb_with_its_own_settings_is_dumped_and_verified(pod: CommandPod, tmp_path: Path) -> None:
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
     with sql_server(pod, "mariadb", tmp_path / "data", "--lower-case-table-names=1", "--event-scheduler=DISABLED"):
@@ -259,7 +256,6 @@ def test_redis_credentials_are_found(pod: CommandPod, tmp_path: Path) -> None:
             assert "s3cret" not in str([pod.back_up(preset="redis").details, pod.commands])
 
 
-@pytest.mark.hours
 def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Path) -> None:
     key = make_certificate(pod)
     port = str(free_port())
@@ -282,8 +278,7 @@ def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Pa
         assert pod.run(*cli, "-n", "5", "get", "a") == "1"
 
 
-@pytest.mark.hours
-@pytest.mark.parametrize("place", ["file", pytest.param("flags", marks=pytest.mark.hours)])
+@pytest.mark.parametrize("place", ["file", "flags"])
 def test_mongodb_that_requires_tls_comes_back(pod: CommandPod, tmp_path: Path, place: str) -> None:
     key = make_certificate(pod)
     data = tmp_path / "data"
@@ -309,7 +304,6 @@ def test_mongodb_that_requires_tls_comes_back(pod: CommandPod, tmp_path: Path, p
         assert pod.run("mongoexport", *login) == '{"_id":1}'
 
 
-@pytest.mark.hours
 def test_mongodb_view_in_the_oplog_does_not_stop_the_restore(pod: CommandPod, tmp_path: Path) -> None:
     """The oplog of a dump starts with the last write before it."""
     (tmp_path / "views").mkdir()
@@ -325,7 +319,6 @@ def test_mongodb_view_in_the_oplog_does_not_stop_the_restore(pod: CommandPod, tm
         assert pod.run("mongoexport", *login[:-1], "-creport") == '{"_id":1}'
 
 
-@pytest.mark.hours
 def test_mongodb_collection_that_the_oplog_drops_is_not_expected(pod: CommandPod, tmp_path: Path) -> None:
     with mongo_server(pod, tmp_path / "data", replica_set=True) as login:
         pod.run("mongoimport", *login, stdin="{}")
@@ -343,7 +336,6 @@ def test_mongodb_collection_that_the_oplog_drops_is_not_expected(pod: CommandPod
     assert "shop.orders" not in read_dump(read_mongodb, io.BytesIO(dump.replace(b"others", b"orders"))).counts
 
 
-@pytest.mark.hours
 def test_refused_mongodb_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
     (tmp_path / "schema").mkdir()
     for name, metadata in {

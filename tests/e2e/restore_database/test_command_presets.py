@@ -59,7 +59,7 @@ def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
     assert reason.endswith(REVERTED), reason
 
 
-@pytest.mark.parametrize("preset", variants(["mariadb", "mysql"], in_ci=["mariadb"]))
+@pytest.mark.parametrize("preset", variants(["mariadb", "mysql"], main=["mariadb"]))
 def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     root = (preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N")
     read = (preset, "-uapp", "-papp", "my shop", "-e", "SET ROLE reader; SELECT * FROM recent; CALL total()")

@@ -39,7 +39,7 @@ pytestmark = pytest.mark.slow
 
 
 INVOICES = "create table invoice (id serial primary key); insert into invoice select from generate_series(1, 100);"
-both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
+both_routes = pytest.mark.parametrize("route", variants(["dsn", "pod"], main=["pod"]))
 
 
 @pytest.fixture(scope="module")
@@ -54,24 +54,24 @@ def new_server(lab_directory: Path) -> Iterator[CaseServer]:
         yield case_server
 
 
-def each_case_by(*routes: tuple[str, bool]) -> pytest.MarkDecorator:
-    """Run a test for each case and route. A route comes with whether its target database exists."""
-    combinations = [
+def each_case_by(*routes: tuple[str, bool]) -> list[tuple[str, str, bool]]:
+    """Return each case with each route. A route comes with whether its target database exists."""
+    return [
         (case, route, exists)
         for case in cases_for(versions.DEFAULT)
         for route, exists in routes
         if exists or case != "many_large_objects"
     ]
-    return pytest.mark.parametrize(("case", "route", "exists"), combinations)
 
 
-@each_case_by(("pod", True))  # test_deep_verification loads each case into a new database
-def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool) -> None:
-    assert_restored(case, old_server, new_server, route=route, exists=exists)
+@pytest.mark.parametrize("case", variants(cases_for(versions.DEFAULT), main=list(cases_for(versions.DEFAULT))[::3]))
+def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: str) -> None:
+    """``test_deep_verification`` loads each case into a new database."""
+    assert_restored(case, old_server, new_server, route="pod", exists=True)
 
 
 @pytest.mark.hours
-@each_case_by(("dsn", True), ("workload", False))
+@pytest.mark.parametrize(("case", "route", "exists"), each_case_by(("dsn", True), ("workload", False)))
 def test_case_is_restored_by_the_other_routes(
     old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool
 ) -> None:
@@ -81,8 +81,7 @@ def test_case_is_restored_by_the_other_routes(
 _VERIFIED_CASES = sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects"})
 
 
-# The scratch server is loaded by the same code as a target, where CI restores every case.
-@pytest.mark.parametrize("case", variants(_VERIFIED_CASES, in_ci=_VERIFIED_CASES[::12]))
+@pytest.mark.parametrize("case", variants(_VERIFIED_CASES, main=_VERIFIED_CASES[::12]))
 def test_deep_verification(old_server: CaseServer, case: str) -> None:
     assert_verified(case, old_server)
 

@@ -26,7 +26,7 @@ from tests.support.postgres.dump_routes import (
     start_server,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 SCHEMAS = "select nspname, nspowner::regrole::text, nspacl::text from pg_namespace where nspname !~ '^pg_' order by 1"
@@ -44,7 +44,6 @@ def target(lab_directory: Path) -> Iterator[CaseServer]:
         yield server
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("route", ["dsn", "pod"])
 def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, target: CaseServer, route: str) -> None:
     source.create("create role clerk valid until '2027-11-01'; alter role all set datestyle = 'SQL, DMY'")
@@ -67,7 +66,6 @@ def test_existing_login_joins_its_group(source: CaseServer, target: CaseServer) 
         session.execute("set session_replication_role = replica; insert into public.invoice default values")
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("grant", ["", "grant usage on schema public to shop"], ids=["as owner", "also by grant"])
 def test_owner_of_the_database_can_use_its_closed_schema(source: CaseServer, target: CaseServer, grant: str) -> None:
     source.create(
@@ -103,7 +101,6 @@ def test_administrator_who_is_no_superuser_restores_the_owners(source: CaseServe
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("recreate", ["", "create schema public"], ids=["dropped", "recreated"])
 @pytest.mark.parametrize("change", ["", "revoke all on schema public from public"], ids=["default", "closed"])
 def test_target_was_emptied_by_dropping_public(
@@ -115,7 +112,6 @@ def test_target_was_emptied_by_dropping_public(
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     ("script", "prepared"),
     [
@@ -201,7 +197,6 @@ def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
     assert target.sql("select rolname from pg_roles where rolconfig is not null", "postgres") == [("traced",)]
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     ("setting", "reason"),
     [

@@ -33,7 +33,7 @@ from tests.support.postgres.standby import standby
 from tests.support.site import Site
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 NOTES = """create table note (id int primary key, words text, twice int generated always as (id * 2) stored);
@@ -81,7 +81,6 @@ def install_extension(source: CaseServer) -> Iterator[Callable[[str], Path]]:
     script.unlink(missing_ok=True)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("route", ROUTES)
 def test_invalid_rows_do_not_cost_the_others(
     source: CaseServer, target: CaseServer, monkeypatch: pytest.MonkeyPatch, route: str
@@ -284,7 +283,6 @@ def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
     assert "docker pull postgres:99" in note.hint
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("route", ["dsn", "pod"])
 def test_login_trigger_and_sorting_rules(lab_directory: Path, route: str) -> None:
     with start_server(lab_directory) as server:

@@ -26,7 +26,7 @@ from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 VERIFIER = f"SCRAM-SHA-256$4096:c2FsdA==${'A' * 43}=:{'B' * 43}="
@@ -168,7 +168,6 @@ def test_error_includes_the_message_of_pg_restore(
     assert not refused.value.transient
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("in_place", [False, True])
 def test_lost_connection_leaves_no_partial_load_and_can_be_resumed(
     local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str], in_place: bool
@@ -193,7 +192,6 @@ def test_lost_connection_leaves_no_partial_load_and_can_be_resumed(
     load_and_verify.verify_database(restore.target_database)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("in_place", [False, True])
 def test_load_restarts_after_a_failover(
     local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str], in_place: bool

@@ -14,7 +14,7 @@ from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_
 from tests.support.postgres.versions import NEWEST, OLDEST
 from tests.support.site import Site
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 Servers = dict[int, tuple[CaseServer, CaseServer]]
 

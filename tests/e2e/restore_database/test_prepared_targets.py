@@ -22,7 +22,7 @@ from tests.support.site import Site, finish
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 _WORDS = "create table word as select unnest(array['a', 'B', 'é']) as spelling"
 _VECTORS = "create extension vector; set role shop; create table item as select '[1,2]'::vector as embedding"
@@ -65,7 +65,6 @@ def follow_hint(server: CaseServer, hint: str, database: str = NAME) -> None:
         server.sql(statement, database)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     ("original", "prepared", "route"),
     [
@@ -199,7 +198,6 @@ def test_default_privileges_of_the_target_do_not_change_restored_objects(
     assert target.sql(defaults) == prepared_defaults
 
 
-@pytest.mark.hours
 def test_default_privileges_of_the_target_survive_a_kill(
     source: CaseServer, target: CaseServer, tmp_path: Path
 ) -> None:
@@ -330,7 +328,6 @@ def test_load_starts_again_after_an_outage_of_the_server(
     assert target.sql("table item") == [(1,)]
 
 
-@pytest.mark.hours
 def test_undo_by_an_owner_works_after_its_hint(target: CaseServer, tmp_path: Path) -> None:
     undo = ("undo", "database/shop", "--confirm", "shop")
     target.create(_VECTORS, "owner shop")
@@ -358,7 +355,7 @@ def test_undo_by_an_owner_works_after_its_hint(target: CaseServer, tmp_path: Pat
     "extensions",
     [
         pytest.param(f"{_POSTGIS_IMAGE} select topology.createtopology('roads', 4326);", id="same image"),
-        pytest.param("create extension postgis schema app;", id="other schema", marks=pytest.mark.hours),
+        pytest.param("create extension postgis schema app;", id="other schema"),
     ],
 )
 def test_database_of_the_postgis_image(source: CaseServer, target: CaseServer, extensions: str) -> None:

@@ -23,7 +23,7 @@ from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.stored_dumps import FixedDestination, SilentTask, dump_to_vault
 from tests.support.vault.memory_vault import MemoryVault
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 THIS_RESTORE = application_name("20260102t030405z-aaaaaa")

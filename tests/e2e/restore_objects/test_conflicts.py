@@ -14,7 +14,7 @@ from drkit.sources.objects.restore.selection import spool_objects
 from tests.support.lab.planes import Plane, plane
 
 # Building the control plane needs the same tools as the lab.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture
@@ -60,7 +60,6 @@ def claim_spec(size: str) -> dict[str, Any]:
     return {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}, "storageClassName": "a"}
 
 
-@pytest.mark.hours
 def test_immutable_fields_are_named_without_their_values(new_cluster: Plane) -> None:
     sets = {"selector": {"matchLabels": {"app": "a"}}, "serviceName": "a", "replicas": 0}
     running = {**pod("private-1"), "spec": {**pod("private-1")["spec"], "restartPolicy": "Always"}}
@@ -141,7 +140,6 @@ def test_fields_of_other_managers_are_taken_over_and_reported(new_cluster: Plane
     assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/a")["data"]["a"] == "ours"
 
 
-@pytest.mark.hours
 def test_cluster_managed_objects_are_reported_and_left_unchanged(new_cluster: Plane) -> None:
     deployed = namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "new"})[1]
     new_cluster.make([NAMESPACE, deployed], "deploy@server-1")
@@ -178,7 +176,6 @@ def test_cluster_managed_objects_are_reported_and_left_unchanged(new_cluster: Pl
     assert "subjects" not in restored  # the user disabled autoupdate for this binding
 
 
-@pytest.mark.hours
 def test_rejected_objects_are_named_and_a_second_run_continues(new_cluster: Plane) -> None:
     """All other objects are applied, webhooks included."""
     webhook = {

@@ -37,7 +37,7 @@ from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
 
 JOBS = "/apis/batch/v1/namespaces/shop/jobs"
 STATEFUL_SETS = "/apis/apps/v1/namespaces/shop/statefulsets"

@@ -29,7 +29,7 @@ from tests.support.lab.planes import Plane, plane
 from tests.support.restore.api_steps import DEPLOYMENTS, RESTORE, deployment, step_runner
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 KUBECTL_FLAGS = {
     "client-side": (),

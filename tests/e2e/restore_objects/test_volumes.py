@@ -15,7 +15,7 @@ from drkit.sources.volumes.claim_access import build_mount_pod
 from tests.support.lab.planes import plane
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 CLAIM = "/api/v1/namespaces/shop/persistentvolumeclaims/data"
 OBJECTS = """

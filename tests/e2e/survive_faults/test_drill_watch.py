@@ -20,7 +20,7 @@ from drkit.common.errors import ClusterBusy
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(600)]
 QUICK = LeaseTiming(duration=2, renew_interval=0.3, poll_interval=0.1)
 _SLICE = {
     "apiVersion": "discovery.k8s.io/v1",

@@ -22,7 +22,7 @@ from tests.support.schedule.schedulers import (
 from tests.support.site import Site
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 DRILLS = "drills"

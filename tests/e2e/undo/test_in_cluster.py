@@ -251,7 +251,7 @@ def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:
     wiki.write("good")
 
 
-@pytest.mark.parametrize("case", variants(["restore", "terminating", "backed up since"], in_ci=["restore"]))
+@pytest.mark.parametrize("case", variants(["restore", "terminating", "backed up since"], main=["restore"]))
 def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsys: pytest.CaptureFixture[str]) -> None:
     wiki.wait_for_pods()
     point = wiki.back_up(*CLUSTER_KINDS)
