@@ -25,7 +25,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, GATE_NAME, KubeApi, Object, list_if_served
 from drkit.common.errors import KubeRefused, PreflightFailed, RestoreFailed
 from drkit.common.waiting import NotReady, wait_for
-from drkit.target.gate.model import Gate, GateStage
+from drkit.target.gate.model import SCHEDULED_MINUTE, Gate, GateStage
 
 OLDEST_KUBERNETES: Final = (1, 30)
 REMOVE_COMMAND: Final = f"kubectl delete validatingadmissionpolicy {GATE_NAME}"
@@ -61,11 +61,12 @@ _RULES: Final = [
 
 # The expressions are in CEL. A generated name ends with five characters of this alphabet (k8s.io/apimachinery,
 # pkg/util/rand). Each run of a CronJob has a new prefix, which ends with eight digits.
-_IS_LISTED_POD: Final = """
+_RANDOM_SUFFIX: Final = "[bcdfghjklmnpqrstvwxz2456789]{5}$"
+_IS_LISTED_POD: Final = f"""
     variables.name in variables.pods
-    || variables.name.matches('[bcdfghjklmnpqrstvwxz2456789]{5}$')
+    || variables.name.matches('{_RANDOM_SUFFIX}')
         && variables.name.substring(0, variables.name.size() - 5) in variables.prefixes
-    || variables.name.matches('-[0-9]{8}-[bcdfghjklmnpqrstvwxz2456789]{5}$')
+    || variables.name.matches('-{SCHEDULED_MINUTE}-{_RANDOM_SUFFIX}')
         && variables.name.substring(0, variables.name.size() - '-12345678-bcdfg'.size()) in variables.cronJobs
 """
 _ALLOWED_BY_KIND: Final = {

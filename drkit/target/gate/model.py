@@ -18,8 +18,12 @@ from drkit.steps.plan_contents import DataLocation
 
 _MAX_PREFIX_CHARS: Final = 58
 """The API server cuts ``generateName`` here, and adds five characters (k8s.io/apiserver, pkg/storage/names)."""
-_SCHEDULED_PREFIX: Final = re.compile(r"(.+)-[0-9]{8}-")
-"""A CronJob names each Job after itself and the minutes since 1970 (k8s.io/kubernetes, pkg/controller/cronjob)."""
+SCHEDULED_MINUTE: Final = "(?:29|[3-9][0-9])[0-9]{6}"
+"""A CronJob names each Job after itself and the minutes since 1970 (k8s.io/kubernetes, pkg/controller/cronjob).
+
+That number has been above 29 million since 2025. So a Job that the user names after a date does not match.
+"""
+_SCHEDULED_PREFIX: Final = re.compile(f"(.+)-{SCHEDULED_MINUTE}-")
 
 
 class GateStage(StrEnum):

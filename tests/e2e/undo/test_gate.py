@@ -225,6 +225,7 @@ def test_later_runs_of_a_cron_job_share_its_pass(wiki: LiveWiki) -> None:
 
         assert not is_held("report-29982624-")
         assert is_held("report-mail-29982624-")
+        assert is_held("report-20270103-")
         assert is_held("report-6ffcb8bd97-")
     finally:
         admission_policy.remove_gate(wiki.api)
