@@ -239,6 +239,7 @@ class Verdict(Value):
         outage_reasons: those of the reasons that report an outage beyond its window.
         failover_reasons: those of the reasons that report a failover which the scenario forbids.
         notes: remarks that do not affect the outcome.
+        milestones: the promotions and reschedulings after the faults.
         series: in the drill's order, new connections before the session, the control probe last.
         ledgers: the checked writes, by probe.
         ended: when the record ends.
@@ -261,7 +262,7 @@ class Verdict(Value):
     failover_reasons: tuple[str, ...] = ()
     notes: tuple[str, ...]
     faults: tuple[FaultTimes, ...]
-    recoveries: tuple[Milestone, ...]
+    milestones: tuple[Milestone, ...]
     series: tuple[ProbeSeries, ...]
     ledgers: tuple[WriteSummary, ...]
     ended: float

@@ -27,7 +27,7 @@ def run(demo: ClusterDemo) -> None:
         demo.drkit("drill", "run", _SCENARIO, tolerated={_WINDOW_EXCEEDED})
         verdict = demo.site.drkit_json("drill", "list", "--last", tolerated={_WINDOW_EXCEEDED})
 
-        promotions = [event for event in verdict["recoveries"] if event["kind"] == "promoted"]
+        promotions = [event for event in verdict["milestones"] if event["kind"] == "promoted"]
         # The ledger counts the writes that PostgreSQL acknowledged during the drill, and those that it lost.
         (ledger,) = verdict["ledgers"]
         if not promotions or ledger["lost"] or not ledger["acknowledged"]:

@@ -47,10 +47,10 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
     status, verdict = runner.run("primary-pod-killed")
 
     assert status in {PASSED, EXCEEDED}, verdict["reasons"]
-    promoted = [event["subject"] for event in verdict["recoveries"] if event["kind"] == "promoted"]
+    promoted = [event["subject"] for event in verdict["milestones"] if event["kind"] == "promoted"]
     assert promoted
     assert before not in promoted[0]
-    assert next(event["after"] for event in verdict["recoveries"] if event["kind"] == "promoted") > 14
+    assert next(event["after"] for event in verdict["milestones"] if event["kind"] == "promoted") > 14
     assert "spec.primaryLease" in verdict["cause"]
     (ledger,) = verdict["ledgers"]
     assert ledger["acknowledged"] > 0
@@ -80,7 +80,7 @@ def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
         "worker-with-primary-down", before_each=lambda: primaries.append(find_primary(runner))
     )
 
-    assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["recoveries"]}
+    assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["milestones"]}
     assert find_primary(runner) != primaries[-1]
     assert any(entry["longest"] > 1 for entry in verdict["series"]), "a power cut is an outage"
     assert not verdict["harmed"], verdict["reasons"]

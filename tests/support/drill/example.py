@@ -264,7 +264,7 @@ def passed() -> Verdict:
                 message="the provider reports the server as off",
             ),
         ),
-        recoveries=(
+        milestones=(
             Milestone(kind=PROMOTED, subject="main-db-2", at=47.9, after=17.9),
             Milestone(kind=RESCHEDULED, subject="docfast/web-6c5d9-tt7kd", at=51.9, after=21.9),
         ),

@@ -269,16 +269,16 @@ def workload_of(event: ClusterEvent) -> str:
     return f"{namespace}/{owner}"
 
 
-def list_recoveries(
+def list_milestones(
     promoted: Sequence[TimedEvent], rescheduled: Sequence[TimedEvent], faults: FaultHistory
 ) -> list[Milestone]:
     """Return promotions and reschedulings in chronological order, each timed from the preceding fault."""
-    recoveries: list[Milestone] = []
+    milestones: list[Milestone] = []
 
     def add(kind: str, subject: str, at: float) -> None:
         fault_sent = faults.last_sent_before(at)
         if fault_sent is not None:
-            recoveries.append(Milestone(kind=kind, subject=subject, at=at, after=round(at - fault_sent, 6)))
+            milestones.append(Milestone(kind=kind, subject=subject, at=at, after=round(at - fault_sent, 6)))
 
     for promotion in promoted:
         new_primary = promotion.event.details.new_primary or promotion.event.subject
@@ -287,15 +287,15 @@ def list_recoveries(
     for replacement in rescheduled:
         add(RESCHEDULED, replacement.event.subject, replacement.at)
 
-    return sorted(recoveries, key=attrgetter("at", "kind", "subject"))
+    return sorted(milestones, key=attrgetter("at", "kind", "subject"))
 
 
-def check_expected_events(drill: Drill, recoveries: Sequence[Milestone], faults: FaultHistory) -> Iterator[Finding]:
+def check_expected_events(drill: Drill, milestones: Sequence[Milestone], faults: FaultHistory) -> Iterator[Finding]:
     """Yield a finding for each expected event that did not occur. Without a fault, no event is expected."""
     if faults.first_sent is None:
         return
 
-    occurred = {milestone.kind for milestone in recoveries}
+    occurred = {milestone.kind for milestone in milestones}
     if PROMOTED in drill.expect and PROMOTED not in occurred:
         yield exceeded("a promotion was expected, but none was observed")
     if RESCHEDULED in drill.expect and RESCHEDULED not in occurred:

@@ -27,7 +27,7 @@ from drkit.availability.drill.judge.event_times import (
     check_watch_errors,
     find_promotions,
     find_rescheduled_pods,
-    list_recoveries,
+    list_milestones,
     time_events,
     with_reason,
 )
@@ -91,7 +91,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
     events = time_events(begin, grouped.events)
     promoted = find_promotions(events, faults)
     rescheduled = find_rescheduled_pods(drill, events, faults)
-    recoveries = list_recoveries(promoted, rescheduled, faults)
+    milestones = list_milestones(promoted, rescheduled, faults)
     failovers = list(check_no_failover(drill, events, faults))
 
     ledger_checks = check_ledgers(drill, grouped)
@@ -110,7 +110,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         *check_lateness(all_series, grouped),
         *aftermath,
         *failovers,
-        *check_expected_events(drill, recoveries, faults),
+        *check_expected_events(drill, milestones, faults),
         *check_concurrent_backup(drill, grouped.events),
         *check_watch_errors(events),
         *check_patches(drill, grouped.patches),
@@ -133,7 +133,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         failover_reasons=tuple(finding.message for finding in failovers),
         notes=notes,
         faults=faults.observed,
-        recoveries=tuple(recoveries),
+        milestones=tuple(milestones),
         series=tuple(all_series),
         ledgers=tuple(check.ledger for check in ledger_checks),
         ended=ended,

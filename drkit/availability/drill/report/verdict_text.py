@@ -190,7 +190,7 @@ def _fault_lines(verdict: Verdict) -> list[str]:
 
 
 def _milestone_lines(verdict: Verdict) -> list[str]:
-    lines = [describe_milestone(milestone) for milestone in verdict.recoveries]
+    lines = [describe_milestone(milestone) for milestone in verdict.milestones]
 
     for requirement in list_requirements(verdict):
         is_window = requirement.seconds is not None  # windows have their own table
@@ -338,7 +338,7 @@ def _window_requirement(series: ProbeSeries) -> DrillRequirement:
 
 
 def _event_requirement(kind: str, verdict: Verdict) -> DrillRequirement:
-    observed = [describe_milestone(milestone) for milestone in verdict.recoveries if milestone.kind == kind]
+    observed = [describe_milestone(milestone) for milestone in verdict.milestones if milestone.kind == kind]
     if not observed:
         return DrillRequirement(kind, met=False, evidence="not observed")
 

@@ -26,7 +26,7 @@ APP = "Deployment/docfast"
 
 
 def _observed_events(drill: RecordBuilder) -> list[tuple[str, str, float]]:
-    return [(event.kind, event.subject, event.after) for event in judge_record(drill.entries()).recoveries]
+    return [(event.kind, event.subject, event.after) for event in judge_record(drill.entries()).milestones]
 
 
 def test_promotion_is_reported_with_time_since_fault() -> None:
@@ -43,7 +43,7 @@ def test_missing_expected_promotion_fails_drill(after: float | None) -> None:
     if after is not None:
         drill.promotion(-2.0, after)
     verdict = judge_record(drill.entries())
-    assert (verdict.outcome, verdict.recoveries) == (EXCEEDED, ())
+    assert (verdict.outcome, verdict.milestones) == (EXCEEDED, ())
     assert has_reason(verdict, "a promotion was expected, but none was observed")
 
 
@@ -77,7 +77,7 @@ def test_replacement_pod_on_another_node_counts_as_rescheduled() -> None:
 def test_unrelated_ready_pod_does_not_count_as_rescheduled(node: str, owner: str, created: float) -> None:
     drill = _add_replacement_pod(page_drill(), node=node, owner=owner, created=created).expecting(RESCHEDULED)
     verdict = judge_record(drill.entries())
-    assert (verdict.outcome, verdict.recoveries) == (EXCEEDED, ())
+    assert (verdict.outcome, verdict.milestones) == (EXCEEDED, ())
     assert has_reason(verdict, "no replacement pod became ready")
 
 

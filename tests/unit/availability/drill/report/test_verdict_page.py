@@ -94,7 +94,7 @@ def test_verdict_is_rendered_without_record() -> None:
 
 def test_drill_without_faults_or_probes_is_rendered() -> None:
     verdict = example.invalid().replace(
-        faults=(), recoveries=(), series=(), ledgers=(), expect=(), invariants=(), ended=0.0
+        faults=(), milestones=(), series=(), ledgers=(), expect=(), invariants=(), ended=0.0
     )
     assert "invalid" in html_checks.self_contained(verdict_page.render_verdict_page(verdict, [])).texts
 

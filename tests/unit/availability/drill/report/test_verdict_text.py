@@ -58,7 +58,7 @@ def test_report_shows_all_figures() -> None:
 
 
 def test_unmet_expectation_is_reported() -> None:
-    verdict = example.passed().replace(recoveries=(), outcome=EXCEEDED, reasons=("no replica was promoted.",))
+    verdict = example.passed().replace(milestones=(), outcome=EXCEEDED, reasons=("no replica was promoted.",))
     lines = verdict_text.render_verdict(verdict)
     assert lines[0] == "exceeded: no replica was promoted"
     assert "not met: promoted: not observed" in lines
@@ -74,8 +74,8 @@ def test_control_characters_are_escaped() -> None:
     verdict = example.passed()
     series = (verdict.series[0].replace(probe=EVIL, where=EVIL), *verdict.series[1:])
     faults = (verdict.faults[0].replace(target=EVIL, message=EVIL),)
-    events = (verdict.recoveries[0].replace(subject=EVIL),)
-    evil = verdict.replace(title=EVIL, series=series, faults=faults, recoveries=events, notes=(EVIL,), cluster=EVIL)
+    events = (verdict.milestones[0].replace(subject=EVIL),)
+    evil = verdict.replace(title=EVIL, series=series, faults=faults, milestones=events, notes=(EVIL,), cluster=EVIL)
     total = SuiteResult(suite=EVIL, verdicts=(evil,), not_run=(SkippedScenario(scenario=EVIL, reason=EVIL),))
     for line in (*verdict_text.render_verdict(evil), *render_suite(total)):
         assert line.isprintable()
