@@ -34,6 +34,7 @@ FULL_KEY = "box-full-access"
 _KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY)
 
 _CLUSTER_REPOSITORY = "k3s-cluster"
+_DATABASE_REPOSITORY = "k3s-db"
 NEXT_K3S = "k3s-next"
 """The second release of the stand-in for k3s, which a drill upgrades nodes to."""
 TARGET = "new-cluster"
@@ -127,7 +128,7 @@ def render_drkit_yaml(topology: LabTopology) -> str:
         *_cluster_lines(topology),
         "vaults:",
         f"  cluster: {_render_vault(topology, _CLUSTER_REPOSITORY, schedule='0 3 * * *')}",
-        f"  databases: {_render_vault(topology, 'k3s-db', schedule='0 */6 * * *')}",
+        f"  databases: {_render_vault(topology, _DATABASE_REPOSITORY, schedule='0 */6 * * *')}",
         "signing_key: {file: signing.key}",
         "# The scratch server image for `drkit verify --deep`. `drkit lab up --workload` builds it.",
         f"postgresql: {{scratch_image: {json.dumps(read_recipe(POSTGRES).tag)}}}",
@@ -152,10 +153,18 @@ def _cluster_lines(topology: LabTopology) -> list[str]:
     return lines
 
 
+def vault_urls(topology: LabTopology) -> list[str]:
+    """Return the URLs of the vaults that a new lab's ``drkit.yaml`` has."""
+    return [_vault_url(topology, repository) for repository in (_CLUSTER_REPOSITORY, _DATABASE_REPOSITORY)]
+
+
+def _vault_url(topology: LabTopology, repository: str) -> str:
+    return BACKUP_ACCOUNT.url(topology.first(ContainerRole.BOX).address, BOX_PORT, repository)
+
+
 def _render_vault(topology: LabTopology, repository: str, schedule: str) -> str:
     """Return the settings of a vault on the lab's Storage Box, as a YAML mapping on one line."""
-    address = topology.first(ContainerRole.BOX).address
-    url = json.dumps(BACKUP_ACCOUNT.url(address, BOX_PORT, repository))
+    url = json.dumps(_vault_url(topology, repository))
 
     keys = f"key: {APPEND_KEY}, prune_key: {FULL_KEY}"
     ssh = f"ssh: {{{keys}, known_hosts: known_hosts}}"

@@ -148,23 +148,26 @@ def down(engine: DockerClient, lab: str, reporter: Reporter) -> int:
 
 
 def _remove(engine: DockerClient, lab: str) -> int:
-    removed = containers.remove_all(engine, lab)
-
     lab_files = locate_lab_files(lab)
-    _forget_records(lab_files)
+    _forget_records(lab_files, containers.find_lab(engine, lab))
+
+    removed = containers.remove_all(engine, lab)
     lab_files.remove()
 
     return removed
 
 
-def _forget_records(lab_files: LabFiles) -> None:
+def _forget_records(lab_files: LabFiles, topology: LabTopology | None) -> None:
     """Drop the local records, because the next lab has the same name, and its Storage Box may reuse the address."""
+    urls = generated_files.vault_urls(topology) if topology else []  # the user may have edited drkit.yaml
+
     with suppress(ConfigurationError):
         config = load_config(lab_files.config)
         identity_record(config.cluster).remove()
+        urls += [vault.url for vault in config.vaults.values()]
 
-        for vault in config.vaults.values():
-            prepare_vaults.remove_vault_records(vault_identity(vault.url))
+    for url in urls:
+        prepare_vaults.remove_vault_records(vault_identity(url))
 
 
 def _find_existing_spec(engine: DockerClient, spec: LabSpec) -> LabSpec | None:

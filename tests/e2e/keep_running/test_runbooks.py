@@ -14,17 +14,15 @@ from datetime import UTC, datetime
 import pytest
 from docker import DockerClient
 
-from drkit.common.progress import PlainReporter
 from drkit_lab import docker_engine, running
-from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
-from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.generated_files import TARGET
 from drkit_lab.rehearse import declare_coredns_patch
 from tests.support.guide_reader import fill_in
 from tests.support.hetzner.old_cluster import power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, StartLab
 from tests.support.lab.lost_cluster import workload_images
 from tests.support.lab.recovery_login import authorize_recovery_login_in_lab
-from tests.support.lab.runbook_environment import RunbookLab, finish
+from tests.support.lab.runbook_environment import RunbookLab, finish, open_runbook_lab
 from tests.support.recovery_key import take_recovery_key
 from tests.support.runbooks import guide, pages
 from tests.support.waiting import until
@@ -39,21 +37,9 @@ UNCOVERED_VOLUME = "docfast/hostpath_srv_cache"
 def runbook_lab(start_lab: StartLab, lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
     """Start a two-node lab with the workload, serve it as a Hetzner project, and back it up twice."""
     lab = start_lab("runbooks", "--servers", "1", "--agents", "1", "--workload")
-    name = lab["name"]
-    files = lab_user.home / "state/drkit/labs" / name
-    archive = workload_images(docker_engine, lab)
-    token = (files / HCLOUD_TOKEN).read_text().strip()
 
-    with (
-        pytest.MonkeyPatch.context() as patch,
-        serve_lab_api(docker_engine, name, token, PlainReporter(), images=archive) as api,
-    ):
-        patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
-        assert locate_lab_files(name).directory == files
-        runbook_lab = RunbookLab(lab_user, lab, running.require_lab(docker_engine, name), docker_engine, api, files)
-
+    with open_runbook_lab(lab_user, docker_engine, lab, workload_images(docker_engine, lab)) as runbook_lab:
         declare_coredns_patch(runbook_lab.config)
-        runbook_lab.prepare()
         runbook_lab.write_documents(10)
         runbook_lab.backup()
 
@@ -61,9 +47,7 @@ def runbook_lab(start_lab: StartLab, lab_user: LabUser, docker_engine: DockerCli
         runbook_lab.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
         runbook_lab.point = runbook_lab.backup()["id"]
 
-        original = runbook_lab.config.read_text()
         yield runbook_lab
-        runbook_lab.config.write_text(original)  # `down` forgets the vaults that this file names
 
 
 def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:

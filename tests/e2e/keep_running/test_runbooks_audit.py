@@ -11,23 +11,18 @@ import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from docker import DockerClient
 
 from drkit.cli.audit import FINDINGS_EXIT_CODE
-from drkit.common.progress import PlainReporter
 from drkit.config.loader import load_config, update_config
-from drkit_lab import running
-from drkit_lab.generated_files import HCLOUD_TOKEN, locate_lab_files
-from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.short_scenarios import shorten_scenario
 from tests.support import ROOT
 from tests.support.lab.cluster_queries import list_objects
 from tests.support.lab.drill_runner import spread_pods
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, StartLab, ssh
-from tests.support.lab.runbook_environment import RunbookLab, finish
+from tests.support.lab.runbook_environment import RunbookLab, finish, open_runbook_lab
 from tests.support.runbooks import ALERTS, AUDIT, pages
 from tests.support.waiting import until
 
@@ -78,22 +73,8 @@ spec:
 @pytest.fixture(scope="module")
 def runbook_lab(start_lab: StartLab, lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
     """Start one server and two agents with the sample workload, and back them up once."""
-    lab = start_lab("audit", "--workload")
-    name = lab["name"]
-    files = lab_user.home / "state/drkit/labs" / name
-    token = (files / HCLOUD_TOKEN).read_text().strip()
-
-    with (
-        pytest.MonkeyPatch.context() as patch,
-        serve_lab_api(docker_engine, name, token, PlainReporter()) as api,
-    ):
-        patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
-        assert locate_lab_files(name).directory == files
-        runbook_lab = RunbookLab(lab_user, lab, running.require_lab(docker_engine, name), docker_engine, api, files)
-
-        runbook_lab.prepare()
+    with open_runbook_lab(lab_user, docker_engine, start_lab("audit", "--workload")) as runbook_lab:
         runbook_lab.backup()
-
         yield runbook_lab
 
 
@@ -119,26 +100,20 @@ def test_hardened_cluster_tolerates_a_stall_and_returns_to_its_defaults(runbook_
     update_config(runbook_lab.config, {("health",): [{"url": production_site}]})
     shorten_scenario(runbook_lab.config, "node-stalls", 15)
 
-    run_drkit(runbook_lab, f"harden --failover 15s --no-drills {confirm}")
-    run_drkit(runbook_lab, "harden --plan")
-    (verdict,) = run_drkit(runbook_lab, "drill run node-stalls")["verdicts"]
+    runbook_lab.drkit(f"harden --failover 15s --no-drills {confirm}")
+    runbook_lab.drkit("harden --plan")
+    (verdict,) = runbook_lab.drkit("drill run node-stalls")["verdicts"]
     assert any(series["failed"] for series in verdict["series"]), "the stall is longer than a request's timeout"
 
-    run_drkit(runbook_lab, f"harden --revert {confirm}")
+    runbook_lab.drkit(f"harden --revert {confirm}")
     arguments = ssh(runbook_lab.lab, "server-1", "ps -eww -o args").out
     assert "kube-controller-manager" in arguments
     assert "node-monitor-grace-period" not in arguments
     operators = list_objects(runbook_lab.lab, "pods", "cnpg-system")
     assert {pod["spec"]["nodeName"] for pod in operators} == {"agent-1", "agent-2"}
-    assert run_drkit(runbook_lab, "harden --revert --plan")["reverted"] == []
+    assert runbook_lab.drkit("harden --revert --plan")["reverted"] == []
 
     runbook_lab.config.write_text(original)
-
-
-def run_drkit(runbook_lab: RunbookLab, arguments: str) -> Any:
-    result = finish(runbook_lab.shell(f"drkit {arguments} --json"))
-    assert result.status == 0, f"{result.err}\n{result.out}"
-    return result.json()
 
 
 def test_backups_runbook_ends_with_an_audit(runbook_lab: RunbookLab) -> None:

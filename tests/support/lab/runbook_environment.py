@@ -13,10 +13,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import pytest
 from docker import DockerClient
 
+from drkit.common.progress import PlainReporter
 from drkit_lab import running
-from drkit_lab.generated_files import TARGET
+from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.rehearse import destroy_nodes
 from drkit_lab.topology import ContainerRole, LabTopology
@@ -172,10 +175,14 @@ class RunbookLab:
 
     def backup(self, *options: str, status: int = 0) -> dict[str, Any]:
         """Run a backup and return its recovery point."""
-        result = finish(self.shell(f"drkit backup --json {' '.join(options)}"))
-        assert result.status == status, f"{result.status}\n{result.out}\n{result.err}"
-        point: dict[str, Any] = result.json()["point"]
+        point: dict[str, Any] = self.drkit(f"backup {' '.join(options)}", status=status)["point"]
         return point
+
+    def drkit(self, arguments: str, *, status: int = 0) -> Any:
+        """Run a command with ``--json``, assert its exit status, and return its document."""
+        result = finish(self.shell(f"drkit {arguments} --json"))
+        assert result.status == status, f"{result.status}\n{result.out}\n{result.err}"
+        return result.json()
 
     def destroy_nodes(self) -> None:
         """Destroy every node with its disks. The API must know, or it would report the servers as running."""
@@ -196,6 +203,24 @@ class RunbookLab:
             jump = f"root@{by_name[jump_host]}" if jump_host else ""
             self.configure_target("spare", {server: by_name[server]}, {agent: by_name[agent]}, hosts.name, jump)
             yield by_name
+
+
+@contextmanager
+def open_runbook_lab(
+    user: LabUser, engine: DockerClient, lab: dict[str, Any], images: Path | None = None
+) -> Iterator[RunbookLab]:
+    """Serve a running lab as a Hetzner project, whose new machines get ``images``, and prepare its owner's shell."""
+    name = lab["name"]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(user.home / "state"))
+        directory = locate_lab_files(name).directory
+        token = (directory / HCLOUD_TOKEN).read_text().strip()
+
+        with serve_lab_api(engine, name, token, PlainReporter(), images) as api:
+            runbook_lab = RunbookLab(user, lab, running.require_lab(engine, name), engine, api, directory)
+            runbook_lab.prepare()
+            yield runbook_lab
 
 
 def finish(child: subprocess.Popen[str]) -> CommandResult:
