@@ -75,6 +75,7 @@ def cases() -> Iterator[object]:
         yield pytest.param(kind, beyond_output_limits, marks=pytest.mark.hours)
 
 
+@pytest.mark.timeout(1800)  # manifests are compressed and parsed in each of many passes
 @pytest.mark.parametrize(("kind", "size"), list(cases()))
 def test_large_source_comes_back(world: EveryKind, kind: str, size: Callable[[], int]) -> None:
     example = world.examples[kind]
