@@ -56,7 +56,8 @@ def require_disk(directory: VolumeDirectory) -> str:
     sections = result.stdout.decode(errors="replace").split(_SEPARATOR, maxsplit=_SECTIONS - 1)
     if result.status != 0 or len(sections) != _SECTIONS:
         raise SourceFailed(
-            f"{node.name}: {directory.path} is not a readable directory", "check that its disk is mounted"
+            f"{node.name}: {directory.path} is not a readable directory",
+            "check that its disk is mounted, and that it is no symlink",
         )
 
     real_path, mount_table, fstab = sections

@@ -26,6 +26,7 @@ from drkit.steps.request import RestoreRequest
 from drkit.target.gate.admission_policy import read_gate
 from tests.support.kube.gate_objects import workload
 from tests.support.lab.live_wiki import DEPLOYMENTS, VOLUMES, WIKI, LiveWiki, live_wiki
+from tests.support.volume_site import mounted
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -145,6 +146,24 @@ def test_files_that_backups_now_leave_out_are_not_overwritten_unsaved(wiki: Live
     assert wiki.page.read_text() == "newer"
 
     wiki.api.patch(PAGES, {"metadata": {"annotations": {"drkit.dev/exclude": None}}})
+    wiki.write("good")
+
+
+@pytest.mark.parametrize("name", ["wiki/pages", "wiki/pages:uploads/a.png"])
+def test_files_that_a_mount_hides_are_left_alone(wiki: LiveWiki, name: str) -> None:
+    added = wiki.page.with_name("added")
+    added.write_text("newer")
+    wiki.page.write_text("newer")
+
+    with mounted(wiki.page.parent, "-t", "tmpfs", "none"):
+        report = undo(wiki, name).report
+
+    assert report
+    (covered,) = report.partial
+    assert "something is mounted there: uploads/a.png" in covered.reason
+    assert (wiki.page.read_text(), added.read_text()) == ("newer", "newer")
+
+    added.unlink()
     wiki.write("good")
 
 

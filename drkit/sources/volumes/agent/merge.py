@@ -5,6 +5,9 @@ it into place. If a rename fails, all are reverted. Whatever it refuses, it refu
 
 An SQLite database and its *logs* (``NAME-wal``, ``NAME-shm`` and ``NAME-journal``) count as one file: they all come
 from the backup, or they all stay. A log from another time would change or corrupt the database when it is next opened.
+
+A restore sees the volume without the mounts inside it, and so sees the files that they hide. No save has those files,
+and no application would get what is restored there. So nothing at or below such a mount point is changed.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, as_pattern, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import Walk, is_below, read_head, status_of
+from drkit.sources.volumes.agent.scan import Walk, is_below, list_inner_mounts, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
 from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
 from drkit.vault.borg_internals.items import Chunks, Item
@@ -83,6 +86,10 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     """
     with repository.open() as opened:
         stored = opened.archive(archive, archive_id)
+        mounts = list_inner_mounts()
+        problems = _describe_covered(stored, paths, leave_out, mounts)
+        leave_out = [*leave_out, *mounts]
+
         walk = Walk(repository.controller, [*exclude, *map(as_pattern, leave_out)])
         sides = _read_sides(stored, paths, leave_out, walk, compares_content=True)
 
@@ -102,7 +109,6 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
             return "" if saved_at is None else format_names(_changed_since(saved_at, writes, removals, walk))
 
         files = 0
-        problems: list[str] = []
         unsaved = find_unsaved()
         was_interrupted = status_of(STAGING) is not None
         if not unsaved and (writes or removals or was_interrupted):
@@ -114,7 +120,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
                 if not unsaved:
                     publish_staged(staged, removals, logs=sides.logs)
             files = extraction.files
-            problems = extraction.describe_problems()
+            problems += extraction.describe_problems()
 
         if unsaved:
             return {"files": 0, "problems": [], "unsaved": unsaved}
@@ -140,6 +146,8 @@ def find_conflicts(
 
     This compares only metadata. ``merge`` reads the contents, and refuses a file that differs in nothing else.
     """
+    leave_out = [*leave_out, *list_inner_mounts()]
+
     with repository.open() as opened:
         walk = Walk(repository.controller, list(map(as_pattern, leave_out)))
         sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk, compares_content=False)
@@ -149,6 +157,24 @@ def find_conflicts(
 
 
 # Comparing both sides
+
+
+def _describe_covered(
+    archive: VolumeArchive, paths: Sequence[str], leave_out: Sequence[str], mounts: Sequence[str]
+) -> list[str]:
+    """Return a problem if the backup has requested entries where a mount is now."""
+    if not mounts:
+        return []
+
+    is_requested = selection(paths)
+    covered = []
+    for item, _chunks in archive.contents():
+        is_mount_point = item.path in mounts and stat.S_ISDIR(item.mode)
+        is_wanted = is_requested(item.path) and not is_below(item.path, leave_out)
+        if is_wanted and is_below(item.path, mounts) and not is_mount_point:
+            covered.append(item.path)
+
+    return [f"not restored, because something is mounted there: {format_names(covered)}"] if covered else []
 
 
 def _read_sides(
@@ -171,8 +197,12 @@ def _read_sides(
             sides.volume[name] = status
     for path in paths:
         sides.volume.update(walk.below(path))
-    # No backup has sockets.
-    sides.volume = {name: status for name, status in sides.volume.items() if not stat.S_ISSOCK(status.st_mode)}
+
+    sides.volume = {
+        name: status
+        for name, status in sides.volume.items()
+        if not stat.S_ISSOCK(status.st_mode) and not is_below(name, leave_out)  # no backup has sockets
+    }
 
     sides.logs = _find_logs({*sides.backup, *sides.volume}, archive, first_chunks)
     unrelated = [name for name in companions if not is_requested(name) and not is_requested(sides.main_file(name))]

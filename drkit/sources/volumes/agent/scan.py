@@ -6,12 +6,13 @@ import errno
 import hashlib
 import marshal
 import os
+import re
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from os.path import basename, dirname
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
 from drkit.sources.volumes.agent.controller import Controller
@@ -231,6 +232,20 @@ def status_of(path: str) -> os.stat_result | None:
     with suppress(OSError):
         return os.lstat(path)
     return None
+
+
+def list_inner_mounts() -> list[str]:
+    """Return the mount points in the volume, including those that this process cannot enter; see proc(5)."""
+    prefix = os.fsencode(Path.cwd()) + b"/"
+
+    mounts = set()
+    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
+        _id, _parent, _device, _root, escaped, *_ = line.split(b" ")
+        path = re.sub(rb"\\([0-7]{3})", lambda octal: bytes([int(octal[1], 8)]), escaped)
+        if path.startswith(prefix):
+            mounts.add(os.fsdecode(path.removeprefix(prefix)))
+
+    return sorted(mounts)
 
 
 def is_below(path: str, others: Sequence[str]) -> bool:
