@@ -1,4 +1,4 @@
-"""``drkit unlock``: remove the locks that dead processes have left in the vaults and in their linked repositories.
+"""``drkit unlock``: remove the locks that dead processes have left in the vaults and in the repositories beside them.
 
 Only the user can know that a process on another machine is dead. drkit refuses what it can see to be alive.
 """
@@ -10,6 +10,9 @@ from contextlib import ExitStack
 from typing import NamedTuple
 
 from drkit.backup.linked_repositories import entries_by_repository
+from drkit.backup.recovery_key.addresses import reachable_vaults
+from drkit.backup.recovery_key.key import read_record
+from drkit.backup.recovery_key.store import open_store
 from drkit.common.errors import DrkitError, NoRepository, VaultLocked
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Confirm, Reporter
@@ -26,7 +29,7 @@ _EXTRA_WAIT_FACTOR = 2
 
 
 class RemovedLock(Value):
-    """The lock of one repository. ``subject`` is ``vault NAME``, or the name of a volume's source."""
+    """The lock of one repository. ``subject`` names a vault, a volume's source, or the recovery key."""
 
     subject: str
     url: str
@@ -45,28 +48,20 @@ class _NamedRepository(NamedTuple):
     repository: BorgVault
 
 
+_Group = list[_NamedRepository]
+"""Repositories that the login of the first one reaches."""
+
+
 def unlock(site: Site, confirm: Confirm, reporter: Reporter) -> UnlockReport:
     """Remove all locks, after the user has seen their holders and confirmed.
 
     Raises:
         VaultLocked: a process of this machine uses a locked repository. No lock was removed.
     """
-    locked: list[_NamedRepository] = []
-    failures = []
-    for name, repositories in _list_repositories(site, reporter):
-        try:
-            results = site.vaults[name].probe_locks([named.repository for named in repositories])
-        except DrkitError as error:
-            failures.append(_failure(f"vault {name}", error))
-            continue
-
-        for named, result in zip(repositories, results, strict=True):
-            if result is True:
-                locked.append(named)
-            elif isinstance(result, DrkitError) and not isinstance(result, NoRepository):
-                failures.append(_failure(named.subject, result))
-
     with ExitStack() as stack:
+        groups = [*_list_vaults(site, reporter), *_open_key_stores(site, stack)]
+        locked, failures = _find_locked(groups)
+
         for _, repository in locked:
             wait = repository.repository.lock_wait * _EXTRA_WAIT_FACTOR
             stack.enter_context(acquire_vault_lock(repository, "drkit unlock", wait, reporter))
@@ -89,8 +84,8 @@ def unlock(site: Site, confirm: Confirm, reporter: Reporter) -> UnlockReport:
     return UnlockReport(removed=locks, failures=failures)
 
 
-def _list_repositories(site: Site, reporter: Reporter) -> Iterator[tuple[str, list[_NamedRepository]]]:
-    """Yield the name of each vault, with the vault itself and the linked repositories beside it."""
+def _list_vaults(site: Site, reporter: Reporter) -> Iterator[_Group]:
+    """Yield each vault with the linked repositories beside it."""
     points: Sequence[Point] = ()
     try:
         points = site.read_catalog().points
@@ -102,7 +97,39 @@ def _list_repositories(site: Site, reporter: Reporter) -> Iterator[tuple[str, li
         sources |= {linked: entries[0].name for linked, entries in entries_by_repository(points, name).items()}
 
         volumes = [_NamedRepository(source, vault.linked(linked)) for linked, source in sources.items()]
-        yield name, [_NamedRepository(f"vault {name}", vault), *volumes]
+        yield [_NamedRepository(f"vault {name}", vault), *volumes]
+
+
+def _open_key_stores(site: Site, stack: ExitStack) -> Iterator[_Group]:
+    """Yield each repository with the recovery key's configuration. Only the key's own login reaches it."""
+    record = read_record(site.file)
+    if record is None:
+        return
+
+    for name in reachable_vaults(site.config, record):
+        store = stack.enter_context(open_store(name, site.vaults[name].repository, record))
+        yield [_NamedRepository(f"the recovery key's configuration at vault {name}", store)]
+
+
+def _find_locked(groups: Sequence[_Group]) -> tuple[list[_NamedRepository], list[Finding]]:
+    """Return the repositories that are locked, and an error for each one that could not be examined."""
+    locked = []
+    failures = []
+    for group in groups:
+        first, *_ = group
+        try:
+            results = first.repository.probe_locks([named.repository for named in group])
+        except DrkitError as error:
+            failures.append(_failure(first.subject, error))
+            continue
+
+        for named, result in zip(group, results, strict=True):
+            if result is True:
+                locked.append(named)
+            elif isinstance(result, DrkitError) and not isinstance(result, NoRepository):
+                failures.append(_failure(named.subject, result))
+
+    return locked, failures
 
 
 def _failure(subject: str, error: DrkitError) -> Finding:

@@ -78,6 +78,6 @@ def why_outdated(config: Config, record: KeyRecord) -> str:
     if has_remote_vault and not any(config.vaults[name].is_remote for name in reachable):
         return "leads only to a directory on this machine"
 
-    if config.copies and slug(config.cluster.name) != record.setup:
-        return "looks for the locked copies under the cluster's former name"
+    if slug(config.cluster.name) != record.setup:
+        return f"belongs to the backups of {record.setup}"
     return ""

@@ -127,10 +127,7 @@ def _read(site: Site, record: KeyRecord, vault: str, expected_number: int) -> Se
         text = _read_with_the_keys_host_key(site, record, vault)
     except DrkitError as error:
         process.check_interrupt()
-        needs_new_key = isinstance(error, HostKeyError) or not isinstance(error, VaultUnreachable | VaultLocked)
-        hint = "drkit keys rotate recovery-key" if needs_new_key else "drkit init"
-        reason, _, _ = error.message.partition("\n")
-        return _risk(f"the recovery key would not work: {reason}", hint)
+        return _describe_unreadable(error, vault)
 
     if not text:
         return _risk(f"the recovery key would find no configuration at vault {vault}", _PUBLISH)
@@ -145,6 +142,18 @@ def _read(site: Site, record: KeyRecord, vault: str, expected_number: int) -> Se
     if sealed.number < expected_number:
         return _risk(f"the configuration at vault {vault} was rolled back", _PUBLISH)
     return sealed
+
+
+def _describe_unreadable(error: DrkitError, vault: str) -> Finding:
+    if isinstance(error, VaultLocked):  # a new machine reads without the lock
+        return _risk(
+            f"the recovery key's configuration at vault {vault} is locked, and gets no updates", "drkit unlock"
+        )
+
+    needs_new_key = isinstance(error, HostKeyError) or not isinstance(error, VaultUnreachable)
+    hint = "drkit keys rotate recovery-key" if needs_new_key else "drkit init"
+    reason, _, _ = error.message.partition("\n")
+    return _risk(f"the recovery key would not work: {reason}", hint)
 
 
 def _read_with_the_keys_host_key(site: Site, record: KeyRecord, vault: str) -> str:

@@ -112,11 +112,17 @@ def publish(site: Site, record: KeyRecord, effort: Effort) -> SealedConfiguratio
 
     Raises:
         WrongKey: the recovery key was replaced, or a changed passphrase does not open its vault.
-        PreflightFailed: the key leads to no configured vault, a pod has nothing to pass on, or see
-            ``require_known_settings``.
+        PreflightFailed: the key leads to no configured vault or was made for another name, a pod has nothing to pass
+            on, or see ``require_known_settings``.
         NewerFormat: a later drkit has published the configuration. Nothing was changed.
         DrkitError: a vault cannot be reached. The others have got the configuration.
     """
+    # Recovery points are found by the setup's name, so the key would no longer lead to those that it was made for.
+    if record.setup != site.slug:
+        raise PreflightFailed(
+            f"the recovery key {record.name} belongs to the backups of {record.setup}",
+            f"make a key for {site.config.cluster.name}: drkit init",
+        )
 
     def busy(holder: str) -> VaultLocked:
         return VaultLocked(f"the configuration is being published by {holder}", "drkit keys publish")

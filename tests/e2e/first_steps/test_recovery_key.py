@@ -363,6 +363,34 @@ def test_moved_vault_is_opened_by_its_address_and_needs_a_new_key(
 
 
 @pytest.mark.hours
+def test_setup_with_another_name_gets_a_key_of_its_own(site: Site, key: Path, new_machine: NewMachine) -> None:
+    (first_point,) = site.points()
+    former = key.rename(site.path / "former")
+    update_config(site.config, {("cluster", "name"): "blog"})
+
+    site.run("backup")
+    assert "belongs to the backups of shop" in key_risks(site)
+    assert "keep the former key" in site.run("init").out
+
+    assert first_point["id"] in {point["id"] for point in opened(new_machine(), former).points()}
+    assert first_point not in opened(new_machine(), take_recovery_key(site.path, site.path)).points()
+
+
+@pytest.mark.hours
+def test_stale_lock_of_the_published_configuration_is_removed(site: Site, key: Path, new_machine: NewMachine) -> None:
+    with recovery_store(site) as store:
+        lock = Path(store.repository.url, "lock.exclusive")
+    lock.mkdir()
+    (lock / "elsewhere.7-0").touch()
+
+    opened(new_machine(), key)
+    assert "is locked" in key_risks(site)
+
+    site.run("unlock", "--confirm=shop")
+    assert (lock.exists(), key_risks(site)) == (False, "")
+
+
+@pytest.mark.hours
 def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_database: str, tmp_path: Path) -> None:
     site.environment["DATABASE_URL"] = site.postgres.address(small_database)
     with run_storage_box(tmp_path) as box:
