@@ -13,6 +13,7 @@ import pytest
 from docker import DockerClient
 
 from drkit.cluster.views.pods import PodView
+from drkit.config.loader import load_config
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import SITES
 from tests.support.copied_site import add_copy
@@ -116,6 +117,9 @@ def test_given_up_databases_come_back_with_the_printed_commands(lost_cluster: Lo
         assert set(sources) <= {source["name"] for source in backup["point"]["sources"]}
 
         restore_a_deleted_object(lost_cluster)
+
+        # The backup that followed the rebuild has found these databases empty.
+        lost_cluster.site.run("accept", "shrinkage", "--confirm", load_config(lost_cluster.site.config).cluster.name)
 
         repeated = wait_for_command(lost_cluster.start("--old-is-dead"))
         assert repeated.status == 14, repeated
