@@ -105,6 +105,16 @@ def test_only_a_named_loss_is_excused(source: str, promises: set[Promise]) -> No
     assert broken(judge_with().judge(undo)) == promises
 
 
+@pytest.mark.parametrize(("files", "promises"), [([], {Promise.AS_ASKED}), (["app.db"], set())])
+def test_only_a_volume_with_files_may_be_kept(files: list[str], promises: set[Promise]) -> None:
+    """A file counts even if it has no write, as an SQLite database with an empty table."""
+    without_values = frozenset(Item("one", f"{VOLUME.path}/{name}") for name in files)
+    reinstalled = State(items={}, without_values=without_values, volumes=(replace(VOLUME, identity="2"),))
+    undo = command("undo app1/data", reinstalled, reinstalled, f"{SOURCES}changes:\n  keep volume app1/data\n")
+
+    assert broken(judge_with().judge(undo)) == promises
+
+
 def test_backup_must_have_the_live_data() -> None:
     backup = command("backup", state(page="new"), state(page="new"), f"recovery point {BACKUP}: sealed\n")
 

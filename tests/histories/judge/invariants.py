@@ -249,7 +249,7 @@ def _keeps_survivor(command: Command, backed_up: Volume, volume: Volume) -> bool
     """Return whether drkit has announced that it keeps a directory. It may if what led there was deleted."""
     kept = [line for line in command.preview if line.startswith("keep")]
     is_announced = any(mentions(line, name) for line in kept for name in (volume.name, volume.path))
-    has_files = bool(command.before.files_of(volume))
+    has_files = bool(command.before.files_of(volume)) or any(map(volume.contains, command.before.without_values))
 
     return is_announced and has_files and not command.before.has_unchanged(backed_up)
 

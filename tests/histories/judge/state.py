@@ -67,6 +67,8 @@ class State:
     time: float = 0
     """When the observation ended, by the monotonic clock."""
     items: Mapping[Item, Values]
+    without_values: frozenset[Item] = frozenset()
+    """What exists, but has no write, such as a database with an empty table."""
     volumes: tuple[Volume, ...] = ()
     volume_paths: frozenset[str] = frozenset()
     """Those of all PersistentVolumes, with or without a claim."""
@@ -165,6 +167,7 @@ class Observer:
         return State(
             time=time.monotonic(),
             items=with_values,
+            without_values=frozenset(items.keys() - with_values.keys()),
             volumes=volumes,
             volume_paths=frozenset(item["spec"]["local"]["path"] for item in listings[PRODUCTION]["PersistentVolume"]),
             set_aside=frozenset(set_aside),
