@@ -39,7 +39,7 @@ pytestmark = pytest.mark.slow
 
 
 INVOICES = "create table invoice (id serial primary key); insert into invoice select from generate_series(1, 100);"
-both_routes = pytest.mark.parametrize("route", variants(["dsn", "pod"], main=["pod"]))
+both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
 
 
 @pytest.fixture(scope="module")
@@ -64,15 +64,21 @@ def each_case_by(*routes: tuple[str, bool]) -> list[tuple[str, str, bool]]:
     ]
 
 
-@pytest.mark.parametrize("case", variants(cases_for(versions.DEFAULT), main=list(cases_for(versions.DEFAULT))[::3]))
-def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: str) -> None:
+_MAIN_CASES = each_case_by(("pod", True))[::3]
+_OTHER_CASES = [
+    item for item in each_case_by(("pod", True), ("dsn", True), ("workload", False)) if item not in _MAIN_CASES
+]
+
+
+@pytest.mark.parametrize(("case", "route", "exists"), _MAIN_CASES)
+def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool) -> None:
     """``test_deep_verification`` loads each case into a new database."""
-    assert_restored(case, old_server, new_server, route="pod", exists=True)
+    assert_restored(case, old_server, new_server, route=route, exists=exists)
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize(("case", "route", "exists"), each_case_by(("dsn", True), ("workload", False)))
-def test_case_is_restored_by_the_other_routes(
+@pytest.mark.parametrize(("case", "route", "exists"), _OTHER_CASES)
+def test_other_case_or_route_is_restored(
     old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool
 ) -> None:
     assert_restored(case, old_server, new_server, route=route, exists=exists)
