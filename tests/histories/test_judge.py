@@ -127,6 +127,13 @@ def test_revert_must_give_the_state_from_before() -> None:
     assert broken(judge_with().judge_revert(UNDO, UNDO.after)) == {Promise.AS_ASKED}
 
 
+@pytest.mark.parametrize(("last_line", "seconds"), [("", 0), ("and 26 more: drkit status --json", 180)])
+def test_application_without_a_row_loses_nothing_unless_the_table_is_cut(last_line: str, seconds: int) -> None:
+    status = command("status", state(), state(), f"app1  the last 2 min of files\n{last_line}\n")
+
+    assert status.stated_loss("app2") == seconds
+
+
 def test_stored_key_must_keep_its_points() -> None:
     assert broken(judge_with().judge_keys({"key": {BACKUP}}, {"key": {BACKUP, SAVED}})) == set()
     assert broken(judge_with().judge_keys({"key": {BACKUP}}, {"key": {SAVED}})) == {Promise.SAVED}

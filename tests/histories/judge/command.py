@@ -151,9 +151,18 @@ class Command:
         return self.words.verb == "status" and bool(re.search(r"^\S+: SAFE", self.output, re.MULTILINE))
 
     def stated_loss(self, application: str) -> float:
-        """Return the most seconds that the status can mean for an application. One without a row would lose nothing."""
+        """Return the most seconds that the status can mean for an application.
+
+        One without a row would lose nothing. If the table leaves out rows, it would lose as much as the worst one.
+        """
         row = re.search(rf"^{re.escape(application)} .*(?:\n +the last .*)*", self.output, re.MULTILINE)
-        losses = re.findall(r"the last (\d+) (s|min|h)\b", row[0] if row else "")
+        is_table_cut = re.search(r"^and \d+ more: ", self.output, re.MULTILINE)
+
+        if row:
+            statement = row[0]
+        else:
+            statement = self.output if is_table_cut else ""
+        losses = re.findall(r"the last (\d+) (s|min|h)\b", statement)
 
         return max(((int(number) + 1) * _SECONDS[unit] for number, unit in losses), default=0)
 
