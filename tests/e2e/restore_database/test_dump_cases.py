@@ -64,7 +64,9 @@ def each_case_by(*routes: tuple[str, bool]) -> list[tuple[str, str, bool]]:
     ]
 
 
-_MAIN_CASES = each_case_by(("pod", True))[::3]
+_CITED_CASE = ("text_imitates_messages", "pod", True)
+"""``docs/security.md`` relies on this case."""
+_MAIN_CASES = sorted({*each_case_by(("pod", True))[::3], _CITED_CASE})
 _OTHER_CASES = [
     item for item in each_case_by(("pod", True), ("dsn", True), ("workload", False)) if item not in _MAIN_CASES
 ]
