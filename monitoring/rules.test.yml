@@ -166,7 +166,7 @@ tests:
     interval: 5m
     input_series:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast"}', values: "0x200"}
-      - {series: 'drkit_job_next_due_timestamp_seconds{cluster="docfast",job_name="backup/databases",kind="backup"}', values: "21600x200"}
+      - {series: 'drkit_job_next_due_timestamp_seconds{cluster="docfast",job_name="backup",kind="backup"}', values: "21600x200"}
     alert_rule_test:
       - {eval_time: 7h, alertname: DrkitMetricsStale, exp_alerts: []}
       - {eval_time: 7h, alertname: DrkitJobMissed, exp_alerts: []}

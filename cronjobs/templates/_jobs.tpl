@@ -10,13 +10,8 @@
 {{/* The CronJobs by component: the name of drkit's job, and its `cron`. */}}
 {{- define "drkit.cronjobs" -}}
 {{- $jobs := dict }}
-{{- range $vault := list "cluster" "databases" }}
-  {{- with dig $vault "schedule" "" ($.Values.vaults | default dict) }}
-    {{- $_ := set $jobs (print "backup-" $vault) (dict "job" (print "backup/" $vault) "cron" .) }}
-  {{- end }}
-{{- end }}
 {{- $schedule := include "drkit.schedule" . | fromJson }}
-{{- range $job := list "prune" "verify" "verify-deep" "drills" "rehearsal" }}
+{{- range $job := list "backup" "prune" "verify" "verify-deep" "drills" "rehearsal" }}
   {{- with get $schedule (replace "-" "_" $job) }}
     {{- $_ := set $jobs $job (dict "job" $job "cron" .) }}
   {{- end }}

@@ -5,7 +5,7 @@
 {{- end }}
 
 {{- $pings := dig "notify" "ping" dict .Values.AsMap | default dict }}
-{{- if not (or $pings.backup (get $pings "backup/cluster") (get $pings "backup/databases")) }}
+{{- if not $pings.backup }}
   {{- fail (printf "drkit dies with the cluster, so it needs a dead man's switch outside (notify.ping.backup); %s" $init) }}
 {{- end }}
 

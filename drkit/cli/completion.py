@@ -48,18 +48,14 @@ def complete_vaults_and_copies(ctx: typer.Context) -> list[str]:
 
 def complete_jobs(ctx: typer.Context) -> list[str]:
     """Return the jobs that ``schedule once`` can run."""
-    from drkit.service.schedule.jobs import configured_jobs, find_job
+    from drkit.service.schedule.jobs import configured_jobs
 
     config = _load_config(ctx)
     if config is None:
         return []
 
     any_file = Path()  # the jobs' names do not depend on the path of the configuration
-    jobs = list(configured_jobs(config, any_file))
-    if full_backup := find_job(config, any_file, "backup"):
-        jobs.append(full_backup)
-
-    return _safe_names(job.name for job in jobs)
+    return _safe_names(job.name for job in configured_jobs(config, any_file))
 
 
 def complete_modes() -> list[str]:

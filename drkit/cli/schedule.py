@@ -66,7 +66,7 @@ def once(
         typer.Argument(
             metavar="JOB",
             autocompletion=complete_jobs,
-            help="A job from `schedule show`, or `backup` to back up everything.",
+            help="A job from `schedule show`, such as `backup`.",
         ),
     ],
     config_file: ConfigOption = None,
@@ -290,8 +290,8 @@ def _print_unit(config_file: Path | None, *, as_json: bool) -> None:
 
     if problem := find_volatile_setup(config, file):
         reporter().warn(f"{problem.message}: {problem.hint}")
-    for name in config.unscheduled_vaults:
-        print_notice(f"warning: {UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule")
+    if config.schedule.backup is None:
+        print_notice(f"warning: {UNSCHEDULED_WARNING}")
 
     if as_json:
         show_json({"unit": text})

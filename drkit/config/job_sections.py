@@ -9,14 +9,16 @@ from drkit.config.time_formats import Cron, Seconds, Zone
 
 
 class ScheduleConfig(Model):
-    """The cron expressions of jobs other than backups, which are scheduled on their vaults. ``null`` disables a job."""
+    """When the jobs run, each in cron's five fields. ``null`` disables a job."""
 
     external: bool = False
     """Install no scheduler, because cron or another machine runs the jobs. This is the risk ``external-schedule``."""
     time_zone: Zone = "UTC"
-    """Applies to all schedules, including those of the vaults."""
+    """Applies to all schedules."""
     limit: Seconds = Field(default=12 * 3600.0, gt=0)
     """The time after which a job is stopped. Backups, copies and verifications that transfer volumes have none."""
+    backup: Cron | None = "0 */6 * * *"
+    """Runs ``drkit backup``, which takes everything. For hourly backups, use ``0 * * * *``."""
     copies: Cron | None = "45 3 * * *"
     """Runs ``drkit copy``, if ``copies`` names a bucket. For weekly copies, use ``45 3 * * 0``. Sunday is 0."""
     prune: Cron | None = "30 4 * * *"

@@ -2,7 +2,7 @@
 
 A *source* is one thing that is backed up, a *vault* is a Borg repository, and a *target* is what a restore fills.
 Sources form two *groups*, ``cluster`` and ``databases``. The vault with the name of a group is the default for its
-sources, and has its schedule. A source may name other vaults, and is then stored in each of them.
+sources. A source may name other vaults, and is then stored in each of them.
 
 The docstrings of models and fields are shown to users, in the JSON schema and in the reference.
 """
@@ -71,7 +71,7 @@ class Config(Model):
 
     cluster: ClusterConfig = ClusterConfig()
     vaults: dict[VaultName, VaultConfig] = Field(min_length=1)
-    """Borg repositories by name. ``cluster`` and ``databases`` are the defaults, and carry the backup schedules."""
+    """Borg repositories by name. ``cluster`` and ``databases`` are the defaults."""
     copies: dict[VaultName, CopyConfig] = {}
     """S3 buckets by name, ideally at another provider, that get locked copies of the newest backups."""
     signing_key: Secret = Secret(file=Path("signing.key"))
@@ -234,7 +234,7 @@ class Config(Model):
         if parent is None:
             return self
 
-        wal_vault = parent.model_copy(update={"url": default_wal_url(parent.url), "schedule": None})
+        wal_vault = parent.model_copy(update={"url": default_wal_url(parent.url)})
         config = self.model_copy(update={"vaults": {**self.vaults, WAL: wal_vault}})
         config._derived_vaults = {WAL: parent_name}  # noqa: SLF001 - a new instance of this class
         return config
@@ -249,12 +249,6 @@ class Config(Model):
         if has_only_databases and CLUSTER not in self._referenced_vaults(DATABASES):
             return frozenset({CLUSTER})
         return frozenset()
-
-    @property
-    def unscheduled_vaults(self) -> tuple[str, ...]:
-        """The default vaults that are in use but have no backup schedule."""
-        used = {CLUSTER, DATABASES} - self.unused_vaults
-        return tuple(name for name, vault in self.vaults.items() if vault.schedule is None and name in used)
 
     def vaults_for_group(self, group: str) -> tuple[str, ...]:
         """Return the configured vaults that store the sources of ``group`` (``cluster`` or ``databases``)."""
@@ -335,11 +329,6 @@ class Config(Model):
             if name not in referenced and not holds_wal:
                 raise ValueError(
                     f"expected a source that goes to vault {name}, as in cluster: {{vaults: [cluster, {name}]}}"
-                )
-            if self.vaults[name].schedule is not None:
-                raise ValueError(
-                    f"expected no schedule at vault {name}: a source goes to all its vaults at once, on the schedule "
-                    "of vaults.cluster or vaults.databases"
                 )
 
         return self

@@ -84,7 +84,7 @@ def _names_key_file(model: BaseModel, field: str) -> bool:
 def key_file_name(setting: str) -> str:
     """Return a dotted key in the characters that are safe in a file name, and in the key of a Secret.
 
-    For example, ``notify.ping.backup/cluster`` becomes ``notify.ping.backup-cluster``. Different keys can get the same
+    For example, ``databases.shop/eu.dsn`` becomes ``databases.shop-eu.dsn``. Different keys can get the same
     name.
     """
     safe_parts = []

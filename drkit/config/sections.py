@@ -16,12 +16,12 @@ from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_val
 
 from drkit.common.values import Ref
 from drkit.config.provider_names import BUILT_IN_PROVIDERS, provider_validator
-from drkit.config.time_formats import Cron, DayHours, Seconds
+from drkit.config.time_formats import DayHours, Seconds
 
 CLUSTER = "cluster"
 DATABASES = "databases"
 SOURCE_GROUPS = (CLUSTER, DATABASES)
-"""The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
+"""The groups of sources. Each goes to the vault of the same name by default, and can be backed up alone by hand."""
 WAL = "wal"
 """The vault of continuous archiving."""
 IN_CLUSTER = "in-cluster"
@@ -206,8 +206,6 @@ class VaultConfig(Model):
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
     """The Borg program on the remote machine, such as ``borg-1.4``."""
-    schedule: Cron | None = None
-    """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()
 
     @field_validator("url")

@@ -27,6 +27,7 @@ from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated
 from drkit.config import loader
 from drkit.config.dns_section import CLOUDFLARE, DnsAccount
+from drkit.config.job_sections import ScheduleConfig
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
@@ -36,7 +37,7 @@ from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.accepted_risks import record_acceptance
 from drkit.service.status.jobs import EXTERNAL_SCHEDULE
 from drkit.service.status.storage_location import ONSITE
-from drkit.setup.config_file import BACKUP_SCHEDULES, OTHER_SETUP_HINT
+from drkit.setup.config_file import OTHER_SETUP_HINT
 from drkit.setup.discover import (
     DNS_READ_TOKEN_VARIABLE,
     DNS_TOKEN_VARIABLE,
@@ -149,7 +150,7 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
 
 
 def add_basics(file: Path, choices: SetupChoices) -> None:
-    """Add the user's simple choices, and the schedules."""
+    """Add the user's simple choices, and the schedule of the backups."""
     config = load_config(file)
     changes = Changes()
 
@@ -159,8 +160,8 @@ def add_basics(file: Path, choices: SetupChoices) -> None:
 
     if choices.external_schedule:
         changes["schedule", "external"] = True
-    elif not config.schedule.external:
-        changes |= {("vaults", name, "schedule"): BACKUP_SCHEDULES[name] for name in config.unscheduled_vaults}
+    elif not (config.schedule.external or config.schedule.backup):
+        changes["schedule", "backup"] = ScheduleConfig().backup
 
     update_config(file, changes)
 

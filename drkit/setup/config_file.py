@@ -18,6 +18,7 @@ from pathlib import Path
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.text_format import printable, wrap_line
+from drkit.config.job_sections import ScheduleConfig
 from drkit.setup.discover import (
     PASSPHRASE_FILE,
     PLACEHOLDER_VAULT_URL,
@@ -32,7 +33,6 @@ from drkit.vault.points.archive_names import slug
 
 SCHEMA_FILE = "drkit.schema.json"
 OTHER_SETUP_HINT = "another setup needs a directory of its own: add --config NEW_DIR/drkit.yaml"
-BACKUP_SCHEDULES = {"cluster": "0 3 * * *", "databases": "0 */6 * * *"}
 
 _MAX_NAME_LENGTH = 63
 _WIDTH = 80
@@ -70,6 +70,7 @@ def render_config(discovery: DiscoveredCluster) -> str:
         _header(discovery),
         _cluster_section(discovery),
         _vaults_section(discovery),
+        _schedule_section(),
         _signing_section(),
         _databases_section(discovery),
     ]
@@ -197,7 +198,6 @@ def _vault_settings(base: str, name: str) -> dict[str, str]:
         f"url: {yaml_scalar(f'{base}/{name}')}": "a Borg repository; the first backup creates it",
         f"passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}": "decrypts the repository",
         "keep: {within: 3d, daily: 7, weekly: 4}": "which recovery points `drkit prune` keeps",
-        f'schedule: "{BACKUP_SCHEDULES[name]}"': "backup times for `drkit schedule run`, in UTC",
     }
 
     if base.startswith("ssh://"):
@@ -213,6 +213,11 @@ def _vault_entry(name: str, contents: str, settings: dict[str, str], *, remote: 
     if remote:
         yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
         yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: shows the snapshot plan")
+
+
+def _schedule_section() -> Iterator[str]:
+    yield _line("schedule:", "cron expressions in UTC; see `drkit schedule show`")
+    yield _line(f'  backup: "{ScheduleConfig().backup}"', 'for hourly backups: "0 * * * *"')
 
 
 def _signing_section() -> Iterator[str]:

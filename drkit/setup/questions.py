@@ -22,7 +22,7 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
 from drkit.config.setup_names import find_name_owner
-from drkit.service.monitor.deliveries import backup_switches
+from drkit.service.monitor.job_events import BACKUP
 from drkit.setup.chart.values import backs_up_with_write_token
 from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_read_token, check_token
 from drkit.setup.dialog import Dialog
@@ -249,7 +249,7 @@ def read_secrets(request: InitRequest, dialog: Dialog) -> SetupChoices:
         notify_url = _ask_until_valid(dialog, "NOTIFY_URL", notify_url, purpose, check_notify_url)
 
     ping_url = from_environment("PING_URL")
-    if dialog.interactive and not backup_switches(config):
+    if dialog.interactive and BACKUP not in config.notify.ping:
         purpose = "A check at healthchecks.io (period 5 min, grace 10 min) tells you if drkit stops."
         ping_url = _ask_until_valid(dialog, "PING_URL", ping_url, purpose, check_ping_url)
 

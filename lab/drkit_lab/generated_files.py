@@ -127,8 +127,8 @@ def render_drkit_yaml(topology: LabTopology) -> str:
         f"# The lab {topology.spec.name}, created by `drkit lab up`; `drkit lab down` removes it.",
         *_cluster_lines(topology),
         "vaults:",
-        f"  cluster: {_render_vault(topology, _CLUSTER_REPOSITORY, schedule='0 3 * * *')}",
-        f"  databases: {_render_vault(topology, _DATABASE_REPOSITORY, schedule='0 */6 * * *')}",
+        f"  cluster: {_render_vault(topology, _CLUSTER_REPOSITORY)}",
+        f"  databases: {_render_vault(topology, _DATABASE_REPOSITORY)}",
         "signing_key: {file: signing.key}",
         "# The scratch server image for `drkit verify --deep`. `drkit lab up --workload` builds it.",
         f"postgresql: {{scratch_image: {json.dumps(read_recipe(POSTGRES).tag)}}}",
@@ -162,14 +162,14 @@ def _vault_url(topology: LabTopology, repository: str) -> str:
     return BACKUP_ACCOUNT.url(topology.first(ContainerRole.BOX).address, BOX_PORT, repository)
 
 
-def _render_vault(topology: LabTopology, repository: str, schedule: str) -> str:
+def _render_vault(topology: LabTopology, repository: str) -> str:
     """Return the settings of a vault on the lab's Storage Box, as a YAML mapping on one line."""
     url = json.dumps(_vault_url(topology, repository))
 
     keys = f"key: {APPEND_KEY}, prune_key: {FULL_KEY}"
     ssh = f"ssh: {{{keys}, known_hosts: known_hosts}}"
 
-    return f'{{url: {url}, passphrase: {{file: {PASSPHRASE}}}, {ssh}, remote_path: {BORG}, schedule: "{schedule}"}}'
+    return f"{{url: {url}, passphrase: {{file: {PASSPHRASE}}}, {ssh}, remote_path: {BORG}}}"
 
 
 def _restore_target_lines(topology: LabTopology) -> list[str]:

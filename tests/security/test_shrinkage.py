@@ -170,7 +170,7 @@ def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: 
     """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
     with sink() as receiver:
         site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
-        settings = f', schedule: "0 3 * * *", {KEEP_ONE_DAY}'
+        settings = f", {KEEP_ONE_DAY}"
         site.write({"shop": small_database}, vault=settings, extra_yaml="notify: {urls: [{env: NOTIFY_URL}]}")
         good = site.run("backup", "--scheduled", "--json").json()["id"]
         with site.connect(small_database) as connection:
@@ -178,7 +178,7 @@ def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: 
 
         assert "public.purchase: 2000 → 0 rows" in site.run("backup", "--scheduled").out
         bad = site.points()[0]["id"]
-        site.run("schedule", "once", "backup/databases")
+        site.run("schedule", "once", "backup")
         assert f"drkit accept shrinkage/{bad}" in json.loads(receiver.sent.pop().body)["message"]
         assert any(good in reason for reason in site.run("status", "--json", expect=None).json()["reasons"])
         assert 'drkit_vault_shrunk_sources{cluster="shop",vault="databases"} 1' in site.run("metrics").out
@@ -189,5 +189,5 @@ def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: 
         site.environment |= {"BEFORE": good, "AFTER": bad, "CLUSTER": "shop"}
         site.run_runbook(pages(ALERTS)["data-shrank"])
         assert good in site.run("prune", "--json").json()["vaults"]["databases"]["removed"]
-        site.run("schedule", "once", "backup/databases")
+        site.run("schedule", "once", "backup")
         assert [json.loads(sent.body)["type"] for sent in receiver.sent] == ["success"]

@@ -121,12 +121,12 @@ def test_jobs_notifications_and_plans_have_no_values(
     with site.connect(source) as connection:
         connection.execute(f"alter database {source} set app.jwt = '{VALUE}'")
     notify = "notify: {urls: [{env: NOTIFY_URL}], ping: {verify-deep: {env: PING_URL}}}"
-    site.write({"shop": source}, targets={"shop": absent_database()}, vault=", schedule: 0 3 * * *", extra_yaml=notify)
+    site.write({"shop": source}, targets={"shop": absent_database()}, extra_yaml=notify)
 
     with sink() as receiver:
         site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/ping"}
         results = [
-            site.run("schedule", "once", "backup/databases"),
+            site.run("schedule", "once", "backup"),
             site.run("schedule", "once", "verify-deep", expect=13),
             site.run("restore", "--to", "spare", "--plan", "--json", "--verbose"),
             site.run("support-bundle"),

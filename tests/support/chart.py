@@ -36,7 +36,7 @@ CHART = ROOT / "cronjobs"
 HELM_3 = "3.19.0"
 USER = 10001
 """The user of the image and of the pods."""
-_CRONJOBS = ("backup-cluster", "backup-databases", "copy", "verify", "verify-deep", "prune", "drills", "rehearsal")
+_CRONJOBS = ("backup", "copy", "verify", "verify-deep", "prune", "drills", "rehearsal")
 COMPONENTS = ("service", *_CRONJOBS, "drills-away", "check", "uninstall")
 NODES = (make_node("server", ["control-plane"], ["10.0.0.2"]), make_node("worker", [], ["10.0.0.3"]))
 HOST_KEY = "ssh-ed25519 " + base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(32)).decode()
@@ -65,13 +65,13 @@ REQUIRED: Values = {
         "ssh": {"user": "root", "key": "root.key", "known_hosts": "known_hosts"},
     },
     "vaults": {
-        "cluster": vault("cluster", schedule="0 3 * * *"),
-        "databases": vault("databases", schedule="0 */6 * * *"),
+        "cluster": vault("cluster"),
+        "databases": vault("databases"),
     },
     "notify": {"ping": {"backup": {"file": "ping.url"}}},
     "kubernetes": {"namespace": "drkit"},
 }
-"""The least that the chart accepts, with both backups."""
+"""The least that the chart accepts."""
 
 
 def _patch(api_version: str, kind: str, namespace: str | None = None, **content: Any) -> dict[str, Any]:
@@ -90,8 +90,8 @@ EVERY_OPTION: Values = {
         "vaults": ["cluster", "far"],
     },
     "vaults": {
-        "cluster": vault("cluster", schedule="0 3 * * *", storage_box=_BOX_TOKENS),
-        "databases": vault("databases", schedule="0 */6 * * *", keep={"monthly": 4}),
+        "cluster": vault("cluster", storage_box=_BOX_TOKENS),
+        "databases": vault("databases", keep={"monthly": 4}),
         "far": vault("far", url="ssh://borg@far.example/./far"),
         "offsite": vault("offsite"),
     },
@@ -126,6 +126,7 @@ EVERY_OPTION: Values = {
     "schedule": {
         "time_zone": "Europe/Berlin",
         "limit": "2h",
+        "backup": "0 * * * *",
         "verify": "5 6 * * *",
         "verify_deep": "0 5 * * 6",
         "drills": "0 1 * * 6",
@@ -134,7 +135,7 @@ EVERY_OPTION: Values = {
     },
     "notify": {
         "urls": [{"file": "notify.url"}],
-        "ping": {"backup/cluster": {"file": "ping.url"}},
+        "ping": {"backup": {"file": "ping.url"}},
     },
     "dns": [{"provider": "cloudflare", "token": {"file": "dns.token"}, "read_token": {"file": "dns.read-token"}}],
     "targets": {"new-cluster": {"provider": "hetzner", "token": {"file": "write.token"}}},

@@ -48,10 +48,10 @@ class Reader:
 
     def configure(self, *snippets: str | Mapping[str, Any]) -> None:
         """Write ``drkit.yaml`` with two local vaults. Each snippet replaces the sections of the same name."""
-        settings = {"passphrase": {"env": "PASSPHRASE"}, "schedule": "0 3 1 1 *"}
+        settings = {"passphrase": {"env": "PASSPHRASE"}}
         vaults = {name: {"url": name, **settings} for name in ("cluster", "databases")}
         self.environment["PASSPHRASE"] = PASSPHRASE
-        config: dict[str, Any] = {"vaults": vaults}
+        config: dict[str, Any] = {"vaults": vaults, "schedule": {"backup": "0 3 1 1 *"}}
         for snippet in snippets:
             config |= YAML(typ="safe").load(snippet) if isinstance(snippet, str) else snippet
         self.config.write_text(json.dumps(config, indent=1))

@@ -36,7 +36,7 @@ INCOMPLETE = "incomplete"
 
 DAY = 86400.0
 UNSCHEDULED_SECONDS = 26 * 3600.0
-"""Age limit for a vault without a schedule. Drills have the same."""
+"""Age limit for backups without a schedule. Drills have the same."""
 DEEP_VERIFY_SECONDS = 8 * DAY
 """Age limit for deep verifications without a schedule."""
 LATE_SECONDS = 1800.0
@@ -259,6 +259,12 @@ def _duration(entry: SourceEntry) -> float | None:
     if entry.started and entry.ended:
         return (entry.ended - entry.started).total_seconds()
     return None
+
+
+def backup_interval(config: Config) -> float | None:
+    """Return the longest time between two scheduled backups in seconds, or None if there are none."""
+    cron = config.schedule.backup
+    return longest_interval(cron) if cron else None
 
 
 def longest_interval(schedule: str) -> float | None:

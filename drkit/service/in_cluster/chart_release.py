@@ -54,14 +54,6 @@ The script succeeds even if the command fails, because ``PodProcess.finish`` wou
 """
 
 
-def job_component(job: str) -> str:
-    """Return the component whose CronJob runs a job, such as ``backup-cluster`` for ``backup/cluster``.
-
-    The name must match that in ``cronjobs/templates/_jobs.tpl``.
-    """
-    return job.replace("/", "-")
-
-
 def chart_settings(config: Config) -> KubernetesConfig:
     """Return the configuration's section ``kubernetes``.
 

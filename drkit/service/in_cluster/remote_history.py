@@ -23,7 +23,7 @@ from drkit.config.model import Config
 from drkit.restore.rehearsal.proof import read_results
 from drkit.restore.rehearsal.record import RehearsalRecord
 from drkit.service.command_output import CommandOutput
-from drkit.service.in_cluster.chart_release import ChartRelease, job_component
+from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.schedule.job_records import FinishedRun
 from drkit.service.schedule.overview import JobOverview, ScheduleOverview
 from drkit.service.status.facts import PointFacts
@@ -99,14 +99,13 @@ def run_cronjob(release: ChartRelease, job: JobOverview, reporter: Reporter) -> 
     Raises:
         PreflightFailed: the pod cannot start, or has ended without a result.
     """
-    component = job_component(job.job)
-    name = release.start_job(component)
+    name = release.start_job(job.job)
     reporter.note(f"started in the cluster; to follow it: {_logs_command(release, name)}")
 
     with reporter.task(job.job):
         wait_for(
             f"Job {name}",
-            lambda: _require_ended(release, component, name),
+            lambda: _require_ended(release, job.job, name),
             seconds=math.inf,
             interval=_JOB_POLL_SECONDS,
         )

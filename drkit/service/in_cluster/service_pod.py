@@ -55,7 +55,7 @@ def _serve(config: Config, file: Path, log: Log) -> None:
     context = create_context(config, log)
 
     jobs = configured_jobs(config, file)
-    context.store.forget_unscheduled(config, jobs)
+    context.store.forget_unscheduled(jobs)
 
     short_jobs = [job for job in jobs if not job.is_cronjob]
     cronjob_runners = [JobRunner(job, context) for job in jobs if job.is_cronjob]

@@ -254,13 +254,10 @@ def alerts_from_event(event: JobEvent, reported: SentAlerts, *, has_one_storage:
 
     active += (*event.shrinkage, *event.news)
 
-    # A successful backup reports every shrinkage that is still open. But the job backup/GROUP has seen only the vaults
-    # of its own group, so it resolves no others.
+    # A successful backup reports every shrinkage that is still open.
     if event.kind == BACKUP and event.exit_code == 0:
-        _, _, group = event.job.partition("/")
-        prefix = SHRINKAGE_KEY_PREFIX + group
         still_open = {finding.subject for finding in event.shrinkage}
-        resolved_keys += [key for key in reported if key.startswith(prefix) and key not in still_open]
+        resolved_keys += [key for key in reported if key.startswith(SHRINKAGE_KEY_PREFIX) and key not in still_open]
 
     return Observation(active, resolved_keys)
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 
-from drkit.backup.verify.recoverability import DAY, longest_interval, max_age
+from drkit.backup.verify.recoverability import DAY, backup_interval, max_age
 from drkit.common import state
 from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.findings import Finding
@@ -20,7 +20,7 @@ from drkit.common.text_format import format_age
 from drkit.common.values import Timestamp, Value
 from drkit.config import secrets
 from drkit.config.model import Config
-from drkit.config.sections import SOURCE_GROUPS, Secret
+from drkit.config.sections import Secret
 from drkit.service.monitor.job_events import BACKUP
 from drkit.vault.points.archive_names import slug
 
@@ -52,24 +52,6 @@ def record_delivery(cluster: str, setting: str, url: str, now: datetime, *, acce
         last_delivery(cluster, setting).write(Delivery(at=now, url_sha256=_digest(url), accepted=accepted))
 
 
-def backup_switches(config: Config) -> list[str]:
-    """Return the keys of ``notify.ping`` that the backup jobs use.
-
-    A job uses its own name, such as ``backup/databases``, or else the shared key ``backup``.
-    """
-    switches = []
-    for group in SOURCE_GROUPS:
-        if group not in config.vaults or group in config.unused_vaults:
-            continue
-
-        job = f"{BACKUP}/{group}"
-        key = job if job in config.notify.ping else BACKUP
-        if key in config.notify.ping and key not in switches:
-            switches.append(key)
-
-    return switches
-
-
 def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
     """Yield the reasons why a failed job, or the loss of this machine, could go unnoticed."""
     if config.notify.urls:
@@ -79,9 +61,8 @@ def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
         message = "no notification is set up: you would not hear of a failed backup"
         yield Finding(subject=NOTIFICATION, message=message, hint="NOTIFY_URL=ntfys://… drkit init")
 
-    pings = {f"notify.ping.{name}": config.notify.ping[name] for name in backup_switches(config)}
-    if pings:
-        yield from _require_delivery(config, SWITCH, pings, now)
+    if ping := config.notify.ping.get(BACKUP):
+        yield from _require_delivery(config, SWITCH, {f"notify.ping.{BACKUP}": ping}, now)
     else:
         message = "there is no dead man's switch: you would not notice if this machine stops"
         yield Finding(subject=SWITCH, message=message, hint="PING_URL=https://… drkit init")
@@ -113,8 +94,7 @@ def _find_problem(config: Config, setting: str, secret: Secret, now: datetime) -
         return "failed at the last attempt"
 
     # A switch is reached only once for each backup, which may be less often than weekly.
-    intervals = (longest_interval(vault.schedule) for vault in config.vaults.values() if vault.schedule)
-    limit = max([_MAX_AGE_SECONDS, *(max_age(interval, 0) for interval in intervals)])
+    limit = max(_MAX_AGE_SECONDS, max_age(backup_interval(config), 0))
     age = (now - last.at).total_seconds()
     return f"was last reached {format_age(age)} ago" if age > limit else ""
 

@@ -153,7 +153,7 @@ def _set_source(gauges: _Gauges, source: AssessedSource) -> None:
     # Use the time in the point's id. The age is rounded, so now minus age would differ between runs.
     created = point_time(source.point or "")
     gauges.set("source_last_success_timestamp_seconds", created or 0, "Start of the newest complete backup; 0 if none.")
-    gauges.set("source_age_limit_seconds", source.age_limit, "Maximum age of a backup, based on the vault's schedule.")
+    gauges.set("source_age_limit_seconds", source.age_limit, "Maximum age of a backup, based on the schedule.")
     gauges.set(
         "source_recovery_points",
         source.recovery_points,

@@ -66,7 +66,7 @@ class JobEvent(Value):
     """A finished or missed run of a job.
 
     Attributes:
-        job: the job's name, such as ``backup/databases``.
+        job: the job's name, such as ``backup``.
         kind: the job's kind, such as ``backup``.
         outcome: None for ``MISSED``, which is sent before the catch-up run.
         due: the scheduled time; the latest one if several were missed.

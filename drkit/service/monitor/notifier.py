@@ -40,13 +40,10 @@ from drkit.service.monitor.channels import AppriseServices, PingClient, PingSign
 from drkit.service.monitor.deliveries import (
     NOTIFICATION,
     RETEST_SECONDS,
-    backup_switches,
     last_delivery,
     record_delivery,
 )
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
-from drkit.service.monitor.shared_switch import find_heartbeat_obstacle, find_hidden_problems
-from drkit.service.schedule.job_records import JobStore
 from drkit.service.status.model import ClusterStatus
 from drkit.vault.points.archive_names import slug
 
@@ -82,7 +79,6 @@ class Notifier:
 
         self._services: AppriseServices | None = None
         self._ping_urls: dict[str, str] = {}
-        self._switches = backup_switches(config)
         self._ping_client = PingClient()
         self._load_urls()
 
@@ -143,40 +139,27 @@ class Notifier:
                 with suppress(DrkitError, OSError), process.cleaning_up():
                     stack.enter_context(self._lock_switches())
 
-            # The success of one backup must not clear the alarm for another that has the same switch.
-            is_shared = name == BACKUP and job != BACKUP
-            if is_shared and signal == "success":
-                problems = find_hidden_problems(self._config, job, self._clock.now())
-                if problems:
-                    _log.info("pinging a failure after %s: another backup job fails or is overdue", job)
-                    signal = "fail"
-                    body = "; ".join(problems)
-
             if error := self._send_ping(name, signal, body):
                 self._reporter.warn(error)
 
-    def send_heartbeat(self, records: JobStore) -> list[str]:
-        """Ping each switch whose backup jobs are healthy. Return a message for each of the others.
+    def send_heartbeat(self, find_obstacle: Callable[[], str]) -> str:
+        """Ping the switch of the backups, if there is one. Return why it got no ping, or an empty string.
+
+        Args:
+            find_obstacle: returns why a heartbeat could hide a problem from the switch.
 
         Raises:
             DrkitError, OSError: the URLs or the state directory cannot be used.
         """
         self._load_urls()
+        if BACKUP not in self._ping_urls:
+            return ""
 
-        problems = []
-        for name in self._switches:
-            with self._lock_switches():
-                problem = find_heartbeat_obstacle(self._config, name, records, self._clock.now())
-                if not problem:
-                    problem = self._ping_client.ping(self._ping_urls[name], "success", "heartbeat")
-
-            if problem:
-                problems.append(f"notify.ping.{name}: {problem}")
-
-        return problems
+        with self._lock_switches():
+            return find_obstacle() or self._ping_client.ping(self._ping_urls[BACKUP], "success", "heartbeat")
 
     def _lock_switches(self) -> AbstractContextManager[None]:
-        """Keep a ping that was decided before another job's result from arriving after it."""
+        """Keep a heartbeat that was decided before a backup's result from arriving after it."""
         return state.exclusive_lock(
             f"ping-{slug(self._cluster)}",
             "a ping",
@@ -231,7 +214,7 @@ class Notifier:
         return Notification("recovery", f"{self._cluster}: test notification", body)
 
     def send_test(self) -> Notification:
-        """Send a test notification, and ping the dead man's switches of the backups.
+        """Send a test notification, and ping the dead man's switch of the backups.
 
         Raises:
             ConfigurationError: ``notify.urls`` is empty.
@@ -240,9 +223,8 @@ class Notifier:
         notification = self._test_message
 
         errors = []
-        for name in self._switches:
-            if error := self._send_ping(name, "success", notification.body):
-                errors.append(error)
+        if BACKUP in self._ping_urls and (error := self._send_ping(BACKUP, "success", notification.body)):
+            errors.append(error)
         errors += self._send(notification)
 
         if errors:

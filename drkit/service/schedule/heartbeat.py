@@ -5,11 +5,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import datetime
 
+from drkit.backup.verify.recoverability import backup_interval, max_age
 from drkit.common.errors import DrkitError
 from drkit.common.progress import JsonReporter, LogLevel
 from drkit.config.model import Config
+from drkit.service.monitor.job_events import BACKUP, JobHealth
 from drkit.service.monitor.notifier import Notifier
+from drkit.service.schedule.job_records import JobStore, adoption_time
 from drkit.service.schedule.job_runner import SchedulerContext
 
 _INTERVAL_SECONDS = 240.0
@@ -24,21 +28,21 @@ def sending_heartbeats(config: Config, context: SchedulerContext) -> Iterator[No
     notifier = Notifier(config, context.clock, JsonReporter(context.log))
     ended = threading.Event()
 
-    threading.Thread(target=_beat_until, args=(ended, notifier, context), name="heartbeat", daemon=True).start()
+    threading.Thread(target=_beat_until, args=(ended, notifier, config, context), name="heartbeat", daemon=True).start()
     try:
         yield
     finally:
         ended.set()
 
 
-def _beat_until(ended: threading.Event, notifier: Notifier, context: SchedulerContext) -> None:
+def _beat_until(ended: threading.Event, notifier: Notifier, config: Config, context: SchedulerContext) -> None:
     seconds = _FIRST_SECONDS
     last_problem = ""
 
     with suppress(KeyboardInterrupt):  # the main thread reports a shutdown
         while not ended.wait(seconds):
             try:
-                problem = "; ".join(notifier.send_heartbeat(context.store))
+                problem = notifier.send_heartbeat(lambda: find_obstacle(config, context.store, context.clock.now()))
             except (DrkitError, OSError) as error:
                 problem = str(error)
 
@@ -47,3 +51,22 @@ def _beat_until(ended: threading.Event, notifier: Notifier, context: SchedulerCo
 
             last_problem = problem
             seconds = _INTERVAL_SECONDS
+
+
+def find_obstacle(config: Config, records: JobStore, now: datetime) -> str:
+    """Return why no heartbeat may be sent, or an empty string. To the switch, it is a success that ends any alarm."""
+    record = records.get(BACKUP)
+    interval = backup_interval(config)
+    if record is None or interval is None:
+        return "the backup has no schedule or no record"
+    if record.health is JobHealth.UNKNOWN and records.has_lost(BACKUP):
+        return "the last result of the backup is lost"
+
+    adopted = adoption_time(config.cluster.name).read()
+    ran_on_lost_cluster = adopted is not None and record.last is not None and record.last.started <= adopted
+    if record.health is JobHealth.FAILING and not ran_on_lost_cluster:
+        return "the backup is failing"
+
+    seconds_since_due = (now - record.handled_until).total_seconds()
+    last_duration = record.last.seconds if record.last else 0
+    return "the backup is overdue" if seconds_since_due > max_age(interval, 0, last_duration) else ""

@@ -48,7 +48,7 @@ class JobLogs:
 
     def __init__(self, cluster: str, job: str) -> None:
         self._job = job
-        self._directory = schedule_dir(cluster) / "logs" / job.replace("/", ".")
+        self._directory = schedule_dir(cluster) / "logs" / job
 
     def add(self, started: datetime, entry: LogLine | FinishedRun) -> None:
         """Add a message or the result to the log of the run that started at this time."""

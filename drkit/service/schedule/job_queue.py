@@ -7,7 +7,7 @@ gets all its resources at once, so jobs cannot deadlock.
 A job that transfers volumes can run for a day, so there are two exceptions:
 
 - A ticket that waits for such a transfer delays no other job.
-- An urgent job, such as the backup of the databases, waits only during the transfer's first ``EXCLUSIVE_PERIOD``.
+- An urgent job, such as the backup, waits only during the transfer's first ``EXCLUSIVE_PERIOD``.
   After that, both run, and the vaults' own locks keep them apart.
 
 A ticket is the file ``NUMBER.json``. It is valid while its process locks it, so it ends with that process. Ticket 0 is

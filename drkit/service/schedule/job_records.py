@@ -37,7 +37,6 @@ from drkit.service.schedule.jobs import (
     clamp_handled_until,
     configured_jobs,
     due_since,
-    find_job,
     next_due_time,
 )
 from drkit.service.status.facts import JobFacts, SchedulerFacts
@@ -239,7 +238,7 @@ class JobStore:
         self._unsaved: dict[str, JobRecord] = {}
 
     def get(self, job: str) -> JobRecord | None:
-        """Return the record of a job such as ``backup/cluster``, or None if it is missing or unreadable."""
+        """Return the record of a job such as ``backup``, or None if it is missing or unreadable."""
         return self._unsaved.get(job) or self._read(self._file(job))
 
     def has_lost(self, job: str) -> bool:
@@ -266,19 +265,17 @@ class JobStore:
 
         return records
 
-    def forget_unscheduled(self, config: Config, jobs: Iterable[ScheduledJob]) -> None:
+    def forget_unscheduled(self, jobs: Iterable[ScheduledJob]) -> None:
         """Remove the records of all but these jobs. A job that is switched on again has then missed no runs."""
-        possible = {*KINDS, *(f"{BACKUP}/{vault}" for vault in config.vaults)}
-        in_use = {BACKUP, *(job.name for job in jobs)}  # the backup of everything has no schedule of its own
+        unscheduled = set(KINDS) - {job.name for job in jobs}
 
-        for job, record in self.all(possible - in_use).items():
+        for job, record in self.all(unscheduled).items():
             if record.running is None:
                 with suppress(OSError):
                     self._file(job).remove()
 
     def _file(self, job: str) -> StateFile[JobRecord | None]:
-        stem = job.replace("/", ".")
-        return StateFile(self._directory / f"{stem}.json", JobRecord, default=None)
+        return StateFile(self._directory / f"{job}.json", JobRecord, default=None)
 
     def _read(self, file: StateFile[JobRecord | None]) -> JobRecord | None:
         record = file.read()
@@ -301,7 +298,7 @@ def read_scheduler_facts(config: Config) -> SchedulerFacts:
     return SchedulerFacts(
         running=_is_scheduler_running(config.cluster.name),
         external=config.schedule.external or config.is_remote_control,
-        unscheduled_vaults=config.unscheduled_vaults,
+        has_backup_job=config.schedule.backup is not None,
     )
 
 
@@ -331,13 +328,6 @@ def _read_recorded_jobs(config: Config, file: Path) -> list[tuple[ScheduledJob, 
     jobs = configured_jobs(config, file)
     store = JobStore(config.cluster.name, TextLog())
     records = store.all(job.name for job in jobs)
-
-    # An external scheduler may run one backup job instead of one per vault.
-    full_backup = find_job(config, file, BACKUP)
-    if full_backup is not None:
-        records |= store.all([full_backup.name])
-        if f"{BACKUP}/cluster" not in records:
-            jobs = (full_backup, *jobs)
 
     return [(job, records[job.name]) for job in jobs if job.name in records]
 

@@ -22,7 +22,7 @@ from cronsim import CronSim
 
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.config.model import Config
-from drkit.config.sections import CLUSTER, DATABASES, WAL
+from drkit.config.sections import SOURCE_GROUPS, WAL
 from drkit.config.time_formats import load_time_zone
 from drkit.service.monitor.job_events import (
     BACKUP,
@@ -48,7 +48,7 @@ CRONJOB_KINDS = (BACKUP, COPY, VERIFY, VERIFY_DEEP, PRUNE, DRILLS, REHEARSAL)
 
 _HARDEN_CRON = "*/15 * * * *"
 
-UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
+UNSCHEDULED_WARNING = "schedule.backup is null, so no backup is taken automatically"
 
 _WAL_LAG_CRON = "*/10 * * * *"
 _COPY_WAL_CRON = "20 * * * *"
@@ -74,7 +74,7 @@ class ScheduledJob:
     """A drkit command that runs on a schedule.
 
     Attributes:
-        name: ``backup/VAULT`` for backups, otherwise the kind.
+        name: such as ``backup``.
         kind: one of ``drkit.service.monitor.job_events.KINDS``.
         limit: the time limit in seconds, or infinity.
         arguments: the command line after ``drkit``.
@@ -93,8 +93,8 @@ class ScheduledJob:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the job protects the databases, and so waits for a transfer of volumes only for a limited time."""
-        return self.name in (f"{BACKUP}/{DATABASES}", WAL_LAG, COPY_WAL)
+        """Whether the job protects new data, and so waits for a transfer of volumes only for a limited time."""
+        return self.name in (BACKUP, WAL_LAG, COPY_WAL)
 
     @property
     def is_retryable(self) -> bool:
@@ -108,7 +108,7 @@ class ScheduledJob:
 
 
 def configured_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
-    """Return a backup job for each vault with a ``schedule``, then the jobs under ``schedule:``.
+    """Return the jobs that the section ``schedule`` and the rest of the configuration call for.
 
     Args:
         file: the absolute path of the configuration, which is passed to each command.
@@ -131,9 +131,7 @@ def require_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
     """
     jobs = configured_jobs(config, file.resolve())
     if not jobs:
-        raise ConfigurationError(
-            f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
-        )
+        raise ConfigurationError(f"{file}: nothing is scheduled", "remove schedule.backup: null")
     return jobs
 
 
@@ -150,46 +148,16 @@ def require_job(config: Config, file: Path, name: str) -> ScheduledJob:
 
 
 def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:
-    """Return the job with a name such as ``prune`` or ``backup/databases``, or None if it is not scheduled.
-
-    The name ``backup`` gives a job that is not among the ``configured_jobs``: it backs up everything in one run.
-    """
-    if name == BACKUP:
-        return _full_backup_job(config, file)
-    return _find_by_name(configured_jobs(config, file), name)
-
-
-def _find_by_name(jobs: Iterable[ScheduledJob], name: str) -> ScheduledJob | None:
-    return next((job for job in jobs if job.name == name), None)
-
-
-def _full_backup_job(config: Config, file: Path) -> ScheduledJob | None:
-    """Return the job ``backup``. It has the cluster's schedule, or the databases' if there are only databases."""
-    main_vault = DATABASES if CLUSTER in config.unused_vaults else CLUSTER
-    main_backup = _find_by_name(_backup_jobs(config, file), f"{BACKUP}/{main_vault}")
-    if main_backup is None:
-        return None
-
-    arguments = _command(file, "backup", "--scheduled")
-    return replace(main_backup, name=BACKUP, arguments=arguments, uses=frozenset(config.vaults))
+    """Return the job with a name such as ``prune``, or None if it is not scheduled."""
+    return next((job for job in configured_jobs(config, file) if job.name == name), None)
 
 
 def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    for vault, settings in config.vaults.items():
-        if settings.schedule is None or vault in config.unused_vaults:
-            continue
-
-        job = ScheduledJob(
-            name=f"{BACKUP}/{vault}",
-            kind=BACKUP,
-            times=CronSchedule(settings.schedule, config.schedule.time_zone),
-            limit=config.schedule.limit,
-            arguments=_command(file, "backup", vault, "--scheduled"),
-            uses=frozenset(config.vaults_for_group(vault)),
-        )
-        if vault == CLUSTER:
-            job = _with_volumes(config, job)
-        yield job
+    """Yield one job for all sources, so that each point has an application's objects, rows and files together."""
+    if cron := config.schedule.backup:
+        vaults = [vault for group in SOURCE_GROUPS for vault in config.vaults_for_group(group)]
+        job = _make_job(config, BACKUP, cron, _command(file, "backup", "--scheduled"), uses=vaults)
+        yield _with_volumes(config, job)
 
 
 def _copy_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:

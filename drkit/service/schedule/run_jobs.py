@@ -68,8 +68,8 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
 
     try:
         while True:
-            for vault in current.config.unscheduled_vaults:
-                log.emit(LogLevel.WARNING, UNSCHEDULED_WARNING.format(vault))
+            if current.config.schedule.backup is None:
+                log.emit(LogLevel.WARNING, UNSCHEDULED_WARNING)
 
             with (
                 current.daemon.running(),
@@ -77,7 +77,7 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
                 _archiving_if_configured(current, log),
                 supervise_console(current.config, current.file, log),
             ):
-                current.context.store.forget_unscheduled(current.config, current.jobs)
+                current.context.store.forget_unscheduled(current.jobs)
 
                 names = [job.name for job in current.jobs]
                 log.emit(LogLevel.INFO, f"scheduled {len(names)} jobs: {', '.join(names)}")

@@ -31,8 +31,6 @@ class VaultFacts:
     """The state of a vault.
 
     Attributes:
-        schedule: the cron expression from ``drkit.yaml``, if any.
-        every: the longest interval between scheduled runs, in seconds.
         points: the number of recovery points with a descriptor in this vault.
         unsealed: the number of archives from runs that never sealed a point.
         shrunk_sources: the number of sources with a loss that the user has not accepted.
@@ -46,8 +44,6 @@ class VaultFacts:
     _: KW_ONLY
     reachable: bool
     error: str = ""
-    schedule: str = ""
-    every: float | None = None
     points: int = 0
     unsealed: int = 0
     shrunk_sources: int = 0
@@ -214,7 +210,7 @@ class JobFacts:
     """The state of a scheduled job. A time is None if there was no such run.
 
     Attributes:
-        name: such as ``backup/databases``.
+        name: such as ``backup``.
         failing: whether the last conclusive run failed.
         started: start of the last run.
         ended: end of the last run.
@@ -242,7 +238,7 @@ class SchedulerFacts:
 
     running: bool
     external: bool
-    unscheduled_vaults: tuple[str, ...] = ()
+    has_backup_job: bool = True
 
 
 class Answer(StrEnum):
@@ -279,6 +275,8 @@ class StatusFacts:
     """Newest first."""
 
     _: KW_ONLY
+    backup_interval: float | None = None
+    """The longest time between two scheduled backups, in seconds."""
     history: BackupHistory = field(default_factory=BackupHistory)
     shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
     """Each loss that the user has not accepted, after the id of the point that reports it."""

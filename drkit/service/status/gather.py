@@ -9,7 +9,7 @@ from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.source_history import read_backup_history
 from drkit.backup.verify.known_problems import failed_trials, known_problems
-from drkit.backup.verify.recoverability import assess_recoverability
+from drkit.backup.verify.recoverability import assess_recoverability, backup_interval
 from drkit.cluster.kube.kubeconfig import official_client
 from drkit.common import process
 from drkit.common.clock import Clock
@@ -96,6 +96,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         now=now,
         # What is backed up.
         status=backups,
+        backup_interval=backup_interval(config),
         points=describe_points(catalog, only_read={*trials, *restore_skipped}),
         history=read_backup_history(cluster, catalog.points, source_names, now),
         shrinkage=tuple(unaccepted_losses(catalog.points)),

@@ -61,5 +61,5 @@ def check_scheduler(scheduler: SchedulerFacts | None) -> Iterator[Finding]:
 
     if not scheduler.running:
         yield risk("scheduler", "no scheduler is running on this machine", "drkit schedule install")
-    for name in scheduler.unscheduled_vaults:
-        yield risk(f"scheduler/{name}", f"the vault {name} has no backup schedule", "drkit init")
+    if not scheduler.has_backup_job:
+        yield risk("scheduler/backup", "schedule.backup is null, so no backup is scheduled", "drkit init")

@@ -275,17 +275,9 @@ def _format_newest_point(source: AssessedSource) -> str:
 
 
 def _vaults_table(status: ClusterStatus) -> StatusTable:
-    rows = [
-        (
-            vault.name,
-            _format_reachability(vault),
-            str(vault.points),
-            vault.schedule or "none",
-        )
-        for vault in status.vaults
-    ]
+    rows = [(vault.name, _format_reachability(vault), str(vault.points)) for vault in status.vaults]
 
-    headings = ("vault", "reachable", "recovery points", "schedule")
+    headings = ("vault", "reachable", "recovery points")
     return StatusTable("Vaults", headings, rows, numeric=("recovery points",))
 
 

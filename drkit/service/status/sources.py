@@ -20,11 +20,7 @@ from drkit.vault.points.descriptor import OK
 
 
 def assess_sources(facts: StatusFacts) -> tuple[AssessedSource, ...]:
-    """Give each source its age limit, which follows from its vault's schedule and from how long a backup takes.
-
-    The schedule is that of the vault which is named after the source's ``group``: ``cluster`` or ``databases``.
-    """
-    intervals = {vault.name: vault.every for vault in facts.vaults}
+    """Give each source its age limit, which follows from the schedule and from how long a backup takes."""
     unreachable = {vault.name for vault in facts.vaults if not vault.reachable}
 
     # A point is sealed only after all its sources, so each source has to wait for the others.
@@ -35,7 +31,7 @@ def assess_sources(facts: StatusFacts) -> tuple[AssessedSource, ...]:
     rebuilt = rebuilt_sources(facts)
     assessed = []
     for source in facts.status.sources:
-        limit = round(max_age(intervals.get(source.group), UNSCHEDULED_SECONDS, seconds_by_point[source.point]))
+        limit = round(max_age(facts.backup_interval, UNSCHEDULED_SECONDS, seconds_by_point[source.point]))
         looks_overdue = source.age is None or source.age > limit
         may_have_newer_backup = (source.vault or source.group) in unreachable
 

@@ -8,12 +8,10 @@ from datetime import datetime
 
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.verify import read_log
-from drkit.backup.verify.recoverability import longest_interval
 from drkit.common.errors import DrkitError, NoRepository, VaultLocked
 from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import DATABASES, WAL
-from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.facts import StatusFacts, VaultFacts
 from drkit.service.status.findings import loss, note, risk
 from drkit.service.status.model import NO_VAULT_READABLE, VAULTS_BUSY
@@ -29,7 +27,6 @@ def read_vault_facts(
 ) -> VaultFacts:
     """Return the state of a listed vault. For one on a Storage Box, also ask Hetzner how full that is."""
     settings = config.vaults.get(name)
-    schedule = settings.schedule if settings else None
 
     failure = listings.failed.get(name)
     # The first backup creates the repository, so a vault without one is empty, not unreachable.
@@ -46,8 +43,6 @@ def read_vault_facts(
         name=name,
         reachable=failure is None or has_no_repository,
         error="there is no repository yet" if has_no_repository else error,
-        schedule=schedule or "",
-        every=longest_interval(schedule) if schedule else None,
         points=sum(name in point.vaults for point in catalog.points),
         unsealed=len(catalog.unsealed.get(name, ())),
         shrunk_sources=len(shrunk_sources),
@@ -117,21 +112,12 @@ def _no_vault_has_points(facts: StatusFacts) -> Finding:
 
 
 def _check_empty_vaults(facts: StatusFacts) -> Iterator[Finding]:
-    succeeding_jobs = {job.name for job in facts.jobs if job.succeeded and not job.failing}
-
     for vault in facts.vaults:
         holds_wal = vault.name == WAL and bool(facts.continuous)
-        if not vault.reachable or vault.points or holds_wal:
+        if not vault.reachable or vault.points or holds_wal or vault.name in facts.unused_vaults:
             continue
 
-        subject = f"vault/{vault.name}/empty"
-        message = f"the vault {vault.name} has no backups"
-
-        # If the backup job succeeds and stores nothing, there is nothing to lose.
-        if f"{BACKUP}/{vault.name}" in succeeding_jobs or vault.name in facts.unused_vaults:
-            yield note(subject, message, "drkit backup")
-        else:
-            yield risk(subject, message, "drkit backup")
+        yield risk(f"vault/{vault.name}/empty", f"the vault {vault.name} has no backups", "drkit backup")
 
 
 def check_storage_boxes(facts: StatusFacts) -> Iterator[Finding]:

@@ -20,7 +20,7 @@ from drkit.config.kubernetes_section import KubernetesConfig
 from drkit.config.loader import block_style, load_config, read_config_text, update_config
 from drkit.config.model import Config
 from drkit.config.sections import Secret
-from drkit.service.monitor.deliveries import backup_switches
+from drkit.service.monitor.job_events import BACKUP
 from drkit.setup.discover import DNS_READ_TOKEN_VARIABLE, READ_TOKEN_VARIABLE
 
 VALUES_FILE = "values.yaml"
@@ -94,7 +94,7 @@ def require_read_credentials(config: Config) -> None:
 
 def require_dead_mans_switch(config: Config) -> None:
     """Raise ``ConfigurationError`` unless a service outside would notice the loss of the cluster."""
-    if not backup_switches(config):
+    if BACKUP not in config.notify.ping:
         message = "drkit dies with the cluster, so it needs a dead man's switch outside, such as healthchecks.io"
         raise ConfigurationError(message, "PING_URL=https://… drkit init")
 

@@ -86,7 +86,7 @@ def test_pods_do_not_harden_again_after_a_revert(installation: Installation) -> 
 def test_pods_reach_the_nodes_at_their_internal_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ssh = {**REQUIRED["cluster"]["ssh"], "jump": "root@bastion.example"}
     installation = Installation(tmp_path, monkeypatch, {**REQUIRED, "cluster": {**REQUIRED["cluster"], "ssh": ssh}})
-    cluster = load_as("backup-cluster", installation.mount("backup-cluster", installation.collect())).cluster
+    cluster = load_as("backup", installation.mount("backup", installation.collect())).cluster
     assert (cluster.servers, cluster.ssh.user, cluster.ssh.jump) == (
         [Server(name="server", address="10.0.0.2")],
         "root",

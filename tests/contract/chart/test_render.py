@@ -116,7 +116,7 @@ def test_values_keep_their_meaning_and_the_cronjobs_are_drkits_jobs(variant: str
         name: (spec["schedule"], spec["timeZone"], release.pods[name]["spec"]["containers"][0]["args"])
         for name, spec in cronjobs.items()
     } == {
-        job.name.replace("/", "-"): (job.times.cron, job.times.zone, ["kubernetes", "job", job.name])
+        job.name: (job.times.cron, job.times.zone, ["kubernetes", "job", job.name])
         for job in configured_jobs(config, Path())
         if job.is_cronjob
     }
@@ -175,7 +175,7 @@ def test_changed_values_replace_the_deployments_pod() -> None:
 
 def test_what_init_writes_is_accepted() -> None:
     written = yaml.safe_load(render_config(REFERENCE))
-    assert "backup-cluster" in render(written | {key: REQUIRED[key] for key in ("notify", "kubernetes")}).pods
+    assert "backup" in render(written | {key: REQUIRED[key] for key in ("notify", "kubernetes")}).pods
 
 
 @pytest.mark.parametrize(

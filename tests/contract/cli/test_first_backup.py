@@ -165,7 +165,7 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     assert "cannot connect" in drkit(*WRITE_CONFIG, expect=4).stderr
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     drkit(*WRITE_CONFIG)
-    unused = 'vaults:\n  cluster: {url: unused, passphrase: {file: shop.dsn}, schedule: "0 3 * * *"}'
+    unused = "vaults:\n  cluster: {url: unused, passphrase: {file: shop.dsn}}"
     site.config.write_text(site.config.read_text().replace("vaults:", unused, 1))
     passphrase = site.path / "databases.passphrase"
     log = drkit("backup", "--verbose").stderr
@@ -178,7 +178,6 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     assert any("borg exited" in message for message in messages)
     assert any(re.search(r"vault databases keeps \S+: \w", message) for message in messages)
     assert "[Service]" in json.loads(drkit("schedule", "install", "--print", "--json").stdout)["unit"]
-    assert "backup/cluster" not in drkit("schedule", "show").stdout
     assert '"name": "drkit_points"' in drkit("metrics", "--json").stdout
 
     brief = drkit("check").stdout
@@ -201,7 +200,7 @@ def test_default_retention_keeps_recent_points_and_those_made_by_hand(
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     drkit(*WRITE_CONFIG)
     drkit("backup", "--keep", "90d", "--note", "before the upgrade")
-    site.run("schedule", "once", "backup/databases")
+    site.run("schedule", "once", "backup")
     drkit("backup")
 
     by_hand, scheduled, pinned = site.points()

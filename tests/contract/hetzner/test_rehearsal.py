@@ -159,7 +159,7 @@ class SchedulerHost:
 
     def __init__(self, directory: Path, notifications: Sink) -> None:
         self.config = directory / "drkit.yaml"
-        vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}, "schedule": "0 3 * * *"}
+        vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}
         clusters = {
             name: {"provider": "hetzner", "token": {"env": variable}}
             for name, variable in (("other", "OTHER_PROJECT"), ("new", "PROJECT"))

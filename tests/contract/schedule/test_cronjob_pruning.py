@@ -23,8 +23,7 @@ from tests.support.vault.engines import run_backup, run_prune
 from tests.support.vault.memory_vault import MemoryVault
 
 START_TIME = datetime(2026, 3, 1, tzinfo=UTC)
-CLUSTER = "backup-cluster"
-DATABASES = "backup-databases"
+BACKUP = "backup"
 PRUNE = "prune"
 
 
@@ -53,7 +52,7 @@ class Pods:
         installation = Installation(directory, monkeypatch, {**REQUIRED, **overrides})
         secrets = installation.collect()
         self.configs: dict[str, Config] = {}
-        for job in (CLUSTER, DATABASES, PRUNE):
+        for job in (BACKUP, PRUNE):
             with as_component(job):
                 self.configs[job] = load_config(installation.mount(job, secrets))
         self.clock = ManualClock(START_TIME)
@@ -62,11 +61,11 @@ class Pods:
     def _pod(self, job: str) -> tuple[Config, dict[str, MemoryVault]]:
         return self.configs[job], {name: self._box[name] for name in self.configs[job].vaults}
 
-    def back_up(self, job: str) -> str:
+    def back_up(self) -> str:
         """Run a backup job and return the recovery point ID."""
-        settings, vaults = self._pod(job)
-        sources = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == CLUSTER else []
-        for database in settings.databases if job == DATABASES else ():
+        settings, vaults = self._pod(BACKUP)
+        sources = [SmallSource("topology", tuple(settings.cluster.vaults))]
+        for database in settings.databases:
             sources += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
         return run_backup(settings, vaults, sources, self.clock).descriptor.id
 
@@ -93,8 +92,8 @@ def test_nightly_backup_and_prune_raise_no_false_alarm(tmp_path: Path, monkeypat
     pods = Pods(tmp_path, monkeypatch, databases=databases)
     pruned: set[str] = set()
     for night in range(12):
-        for job in (DATABASES, CLUSTER):
-            pods.back_up(job)
+        for _ in range(2):
+            pods.back_up()
             pods.clock.advance(hours=2)
         pods.clock.set(START_TIME + timedelta(days=night + 1))
         pruned |= pods.prune()
@@ -108,14 +107,14 @@ def test_point_deleted_between_prunes_blocks_pruning_until_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pods = Pods(tmp_path, monkeypatch, databases=[{"cnpg": "a/x", "databases": ["shop"]}])
-    pods.back_up(CLUSTER)
+    pods.back_up()
     pods.prune()
 
     pods.clock.advance(days=1)
-    stolen = pods.back_up(DATABASES)
+    stolen = pods.back_up()
     pods.steal(stolen)
     pods.clock.advance(days=1)
-    pods.back_up(DATABASES)
+    pods.back_up()
 
     for _ in range(2):
         with pytest.raises(VerificationFailed, match=f"recovery point {stolen}: the archive .* is missing"):
@@ -125,5 +124,5 @@ def test_point_deleted_between_prunes_blocks_pruning_until_acknowledged(
     for _ in range(3):
         pods.prune()
         pods.clock.advance(hours=6)
-        pods.back_up(DATABASES)
+        pods.back_up()
         pods.prune()

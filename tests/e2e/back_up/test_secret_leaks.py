@@ -156,7 +156,7 @@ class Owner:
             "  ssh: {key: server_key}",
             "vaults:",
             f'  cluster: {{url: "{self.box.url("cluster")}", {vault}}}',
-            f'  databases: {{url: "{self.box.url("databases")}", {vault}, schedule: "0 */6 * * *"}}',
+            f'  databases: {{url: "{self.box.url("databases")}", {vault}}}',
             "databases: [{name: shop, dsn: {file: from.dsn}}]",
             "targets:",
             "  spare: {databases: [{name: shop, dsn: {file: to.dsn}}]}",
@@ -245,7 +245,7 @@ def test_no_secret_leaks_to_output_files_notifications_or_processes(
 
 
 def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    detector.run("schedule", "once", "backup/databases")
+    detector.run("schedule", "once", "backup")
     _seal_server_files(owner, monkeypatch)
     detector.run("backup", "databases", "--scheduled", "--json")
     for value in ("a value of a Secret", "its next value"):
@@ -275,7 +275,7 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
 def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, user: str) -> None:
     wrong_password = owner.secrets["a wrong password"]
     owner.set_source_dsn(database, user, wrong_password)
-    detector.run("schedule", "once", "backup/databases", expect=3)
+    detector.run("schedule", "once", "backup", expect=3)
     detector.run("check", expect=3)
 
     broken = owner.secrets["a password in an address that is none"]
@@ -291,7 +291,7 @@ def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, u
 
     owner.receiver.status = 500
     owner.box.stop()
-    detector.run("schedule", "once", "backup/databases", expect=10)
+    detector.run("schedule", "once", "backup", expect=10)
     detector.run("status", expect=10)
     detector.run("notify", "--test", expect=1)
     owner.box.restart()

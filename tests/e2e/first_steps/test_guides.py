@@ -109,7 +109,7 @@ def test_troubleshooting_and_monitoring(database_owner: Reader) -> None:
 def test_scheduling(database_owner: Reader) -> None:
     database_owner.functions = _SYSTEMD
     output = database_owner.run_example(fill_in(guide("scheduling"), {"/etc/systemd/system/": "~/"}))
-    assert "backup/databases" in output.rpartition("WantedBy")[2]
+    assert "backup" in output.rpartition("WantedBy")[2]
     assert "no scheduler" not in output
 
 

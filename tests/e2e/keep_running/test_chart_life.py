@@ -38,7 +38,6 @@ def test_life_in_the_cluster(world: World) -> None:
 
     world.write("before the disaster")  # after the last dump, so only the WAL has the row
     written = time.monotonic()
-    machine.type("drkit schedule once backup/cluster")
     until(lambda: time.monotonic() - written > wal_lag(world), 300, 5)
 
     machine = survive_a_disaster(world, machine)
@@ -82,11 +81,11 @@ def archive_the_wal(world: World, machine: AdminMachine) -> None:
     """Turn on WAL archiving, and let a CronJob make the last dump."""
     now = this_minute(world)
     archived = {"cnpg": "postgres/main-db", "continuous": True}
-    edit(machine, {("vaults", "databases", "schedule"): now, ("databases",): [archived]})
+    edit(machine, {("schedule", "backup"): now, ("databases",): [archived]})
     upgrade(machine)
 
-    make_due(world, "backup-databases")
-    assert await_job(world, "backup-databases") == "Complete", logs(world, "backup-databases")
+    make_due(world, "backup")
+    assert await_job(world, "backup") == "Complete", logs(world, "backup")
     until(lambda: wal_lag(world) < float("inf"), 300, 5)
 
 
@@ -104,7 +103,7 @@ def make_due(world: World, name: str) -> None:
 
 
 def continue_after_the_restore(world: World, machine: AdminMachine) -> None:
-    machine.type("drkit schedule once backup/cluster\ndrkit schedule once backup/databases")
+    machine.type("drkit schedule once backup")
     assert "k3s: SAFE" in machine.type("drkit status")
     assert psql(world, _SLOTS) == "1"
 

@@ -94,7 +94,7 @@ def page(browser: Browser, zone: ZoneInfo) -> Iterator[Page]:
 def shop(site: Site, database: Callable[..., str], absent_database: Callable[..., str]) -> str:
     """Configure a database and a target for it, and return the database's name."""
     name = database(TABLES)
-    site.write({"shop": name}, targets={"shop": absent_database()}, vault=', schedule: "0 0 29 2 *"')
+    site.write({"shop": name}, targets={"shop": absent_database()}, extra_yaml="schedule: {backup: 0 0 29 2 *}")
     return name
 
 
@@ -148,9 +148,9 @@ def test_backup_is_started_by_the_scheduler(site: Site, page: Page) -> None:
         with running_console(replace(site, environment={})) as console:  # only the scheduler has the passphrase
             page.goto(console.link)
             page.get_by_role("button", name="Back up now").click()
-            expect(page.get_by_role("row", name="backup/databases")).to_contain_text("recovery point")
+            expect(page.get_by_role("row", name="backup")).to_contain_text("recovery point")
 
-            page.get_by_role("link", name="backup/databases").click()
+            page.get_by_role("link", name="backup").click()
             expect(page.locator(".log")).to_contain_text("database/shop")
     finally:
         scheduler.terminate()
@@ -260,7 +260,7 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
         api.objects["/api/v1/configmaps"][0]["data"] = {"url": value}
         site.run("backup", "manifests")
 
-    site.run("schedule", "once", "backup/databases")
+    site.run("schedule", "once", "backup")
     restore = site.run("restore", "--to", "spare", "--only", "database/shop", "--json").json()["restore"]
 
     (application,) = (
@@ -292,7 +292,7 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
         ("/restore/run", {"target": "spare", "restore": restore}),
         ("/drills", {"scenario": "worker-down"}),
         ("/drills/run", {"run": run}),
-        ("/jobs/log", {"job": "backup/databases"}),
+        ("/jobs/log", {"job": "backup"}),
         ("/runbooks/page", {"situation": "damaged-database"}),
     ]
 

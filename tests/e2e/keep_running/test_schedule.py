@@ -32,12 +32,11 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-NIGHTLY = ', schedule: "0 3 * * *"'
-BACKUP_ONLY = "schedule: {prune: null, verify: null, verify_deep: null}"
+BACKUP_ONLY = "schedule: {backup: 0 3 * * *, prune: null, verify: null, verify_deep: null}"
 
 
 def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str) -> None:
-    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    site.write({"a": small_database}, extra_yaml=BACKUP_ONLY)
     simulate_downtime(site)
 
     with running_scheduler(site) as child:
@@ -88,7 +87,7 @@ def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
         site.write(
             {"a": small_database},
             url=borg_server.url("db"),
-            vault=ssh_options(borg_server) + NIGHTLY,
+            vault=ssh_options(borg_server),
             extra_yaml=settings,
         )
         site.run("backup")
@@ -106,7 +105,7 @@ def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
 def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
     site: Site, database: Callable[..., str], small_database: str
 ) -> None:
-    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, extra_yaml=BACKUP_ONLY)
     site.run("backup")
     before = site.archives()
     simulate_downtime(site)
@@ -131,7 +130,7 @@ def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
 
 @pytest.mark.hours
 def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site, database: Callable[..., str]) -> None:
-    site.write({"bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    site.write({"bulky": database(LARGE_TABLE_SQL)}, extra_yaml=BACKUP_ONLY)
     simulate_downtime(site)
     with running_scheduler(site) as child:
         until(lambda: find_descendant(child.pid, "pg_dump") is not None)
@@ -149,7 +148,7 @@ def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site,
 
 @pytest.mark.hours
 def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_database: str) -> None:
-    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    site.write({"a": small_database}, extra_yaml=BACKUP_ONLY)
     with running_scheduler(site) as child:
         assert child.stderr is not None
         until(job_record_path(site).exists)
@@ -163,7 +162,7 @@ def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_datab
 
         site.config.write_text(valid.replace("0 3 * * *", "30 4 1 1 *").replace("prune: null", 'prune: "0 1 1 1 *"'))
         assert "reloading" in next(line for line in lines if "cannot be used" not in line)
-        assert "scheduled 2 jobs: backup/databases, prune" in next(lines)
+        assert "scheduled 2 jobs: backup, prune" in next(lines)
         until(lambda: json.loads(job_record_path(site).read_text())["cron"] == "30 4 1 1 *")
         stop_scheduler(child)
 
@@ -173,7 +172,7 @@ def test_job_with_a_broken_configuration_alerts_the_user(site: Site, small_datab
     with sink() as inbox:
         (url := site.config.with_name("notify")).write_text(f"json://{inbox.address}/")
         settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: {url}}}]}}"
-        site.write({"a": small_database}, vault=', schedule: "* * * * *"', extra_yaml=settings)
+        site.write({"a": small_database}, extra_yaml=settings.replace("0 3 * * *", "'* * * * *'"))
         with running_scheduler(site) as child:
             until(job_record_path(site).exists)
             site.config.write_bytes(b"vaults: [\xff")
@@ -184,7 +183,7 @@ def test_job_with_a_broken_configuration_alerts_the_user(site: Site, small_datab
 
 
 def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_database: str) -> None:
-    site.write({"a": small_database}, vault=NIGHTLY)
+    site.write({"a": small_database})
     with running_scheduler(site) as child:
         refused = site.run("schedule", "run", expect=11)
         assert f"process {child.pid} (drkit schedule run" in refused.err
@@ -195,7 +194,7 @@ def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_databas
 
 @pytest.mark.hours
 def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small_database: str) -> None:
-    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    site.write({"a": small_database}, extra_yaml=BACKUP_ONLY)
     address = site.path / "from-0.dsn"
     valid = address.read_text()
     address.write_text("postgresql://nobody@127.0.0.1:1/nothing")
@@ -219,7 +218,7 @@ def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small_database: 
 def test_unit_is_sandboxed_and_passes_systemd_analyze(site: Site, small_database: str, name: str) -> None:
     site.path /= name
     site.path.mkdir()
-    site.write({"a": small_database}, vault=NIGHTLY)
+    site.write({"a": small_database})
     unit = site.path.parent / "drkit.service"
     unit.write_text(site.run("schedule", "install", "--print").out)
     result = subprocess.run(

@@ -10,7 +10,6 @@ import pytest
 
 from tests.support.http_sink import Sink, sink
 from tests.support.processes import descendants, find_descendant, is_alive
-from tests.support.schedule.scheduler_harness import NIGHTLY
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
@@ -18,10 +17,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-BACKUP = "backup/databases"
-NOTIFY_CONFIG = (
-    "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}\nschedule: {time_zone: Europe/Berlin}"
-)
+BACKUP = "backup"
+NOTIFY_CONFIG = "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}\nschedule: {backup: 0 3 * * *, time_zone: Europe/Berlin}"
 
 
 @pytest.fixture
@@ -42,7 +39,7 @@ def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(
     site: Site, small_database: str, receiver: Sink
 ) -> None:
     site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/switch"}
-    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=NOTIFY_CONFIG)
+    site.write({"a": small_database}, extra_yaml=NOTIFY_CONFIG)
     result = site.run("schedule", "once", BACKUP)
     (point,) = site.points()
     logs = [json.loads(line) for line in result.err.splitlines()]
@@ -68,7 +65,7 @@ def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
     site: Site, database: Callable[..., str], small_database: str, receiver: Sink
 ) -> None:
     site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/switch"}
-    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=NOTIFY_CONFIG)
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, extra_yaml=NOTIFY_CONFIG)
     site.run("schedule", "once", BACKUP)
     before = site.archives()
     child = site.start("schedule", "once", BACKUP)

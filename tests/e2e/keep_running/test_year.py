@@ -13,7 +13,7 @@ days. ``tests/support/year/plans.py`` has the calendar. Run pytest with ``-s`` t
 
 This is left out, to keep the year below an hour:
 
-- Only days 1 to 10, and the week of the outage, have the default schedule. On the others the database is backed up once
+- Only days 1 to 10, and the week of the outage, have the default schedule. On the others there is one backup
   instead of four times, ``prune`` runs twice a week, the only verification is the weekly deep one, and ``reap`` is off.
 - There is no WAL archiving and no locked copy. Snapshots exist only in the API's stand-in, and take no space.
 - drkit runs on the only node, and Kubernetes' API is in memory. So the blank machine rebuilds no cluster: it restores

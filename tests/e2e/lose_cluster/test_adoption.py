@@ -327,14 +327,12 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         Path("notify").write_text(f"json://{receiver.address}/")
         Path("ping").write_text(f"http://{receiver.address}/")
         target = {"server_type": SERVER_TYPE, "location": "fsn1", "image": "debian-13", "load_balancer": "shop"}
-        vault = {"schedule": "0 0 1 1 *"}
         changes: dict[Any, Any] = {
             ("databases", 0, "continuous"): True,
             ("notify",): {"urls": [{"file": "notify"}], "ping": {"backup": {"file": "ping"}}},
-            ("schedule",): dict.fromkeys(("prune", "verify", "verify_deep", "reap")),
+            ("schedule",): dict.fromkeys(("prune", "verify", "verify_deep", "reap")) | {"backup": "0 0 1 1 *"},
             ("targets", "new", "databases"): [{"name": "shop", "dsn": {"env": "SPARE_DSN"}}],
             **{("targets", "new", key): value for key, value in target.items()},
-            **{("vaults", name, key): value for name in ("cluster", "databases") for key, value in vault.items()},
         }
         update_config(machine.file, changes)
         drkit("backup")
@@ -345,7 +343,7 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         stack.callback(scheduler.terminate)
         old.close()
         until(lambda: "WAL archiving failed" in Path("log").read_text(), 120)
-        assert CliRunner().invoke(app, ["schedule", "once", "backup/databases"]).exit_code
+        assert CliRunner().invoke(app, ["schedule", "once", "backup"]).exit_code
 
         new = start_database(stack, lab_directory, "restored")
         machine.patch.setenv("SPARE_DSN", new.address("postgres"))

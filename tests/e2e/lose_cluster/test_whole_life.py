@@ -30,7 +30,7 @@ def test_whole_life(world: World) -> None:
     undo_overwritten_file(world, machine)
     undo_deleted_rows(world, machine)
     world.write("after the accidents")
-    for job in ("backup/cluster", "backup/databases", "verify-deep"):
+    for job in ("backup", "verify-deep"):
         machine.run_job(job)
     assert "k3s: SAFE" in machine.type("drkit status")
 

@@ -23,7 +23,7 @@ def config(*names: str) -> Config:
     return Config.model_validate(
         {
             "cluster": {"name": "docfast"},
-            "vaults": {"databases": {"url": "vault", "passphrase": {"env": "X"}, "schedule": "0 */6 * * *"}},
+            "vaults": {"databases": {"url": "vault", "passphrase": {"env": "X"}}},
             "databases": [{"name": name, "dsn": {"env": "X"}} for name in names],
         }
     )
@@ -43,8 +43,8 @@ def make_facts(*points: Point, names: tuple[str, ...] = ("billing",), **override
         )
         for backup in points
     )
-    vault = VaultFacts("databases", reachable=True, schedule="0 */6 * * *", every=6 * 3600, points=len(points))
-    return replace(StatusFacts(now, status, (vault,), summaries), **overrides)
+    vault = VaultFacts("databases", reachable=True, points=len(points))
+    return replace(StatusFacts(now, status, (vault,), summaries, backup_interval=6 * 3600), **overrides)
 
 
 def finding_keys(result: ClusterStatus, *severities: str) -> list[str]:

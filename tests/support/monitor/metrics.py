@@ -35,7 +35,7 @@ def sample_status(**overrides: Any) -> ClusterStatus:
 
     jobs = (
         JobFacts(
-            "backup/databases",
+            "backup",
             "backup",
             failing=True,
             exit_code=3,

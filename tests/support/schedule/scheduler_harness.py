@@ -18,8 +18,6 @@ from drkit.service.schedule.job_runner import SchedulerContext
 from drkit.service.schedule.jobs import CronSchedule, ScheduledJob
 from tests.support.clocks import ManualClock
 
-NIGHTLY = ', schedule: "0 3 * * *"'
-
 BEGIN = datetime(2026, 3, 2, 1, tzinfo=UTC)
 _PROGRAM = """
 import os, pathlib, signal, sys, time

@@ -15,7 +15,7 @@ from drkit.common.clock import format_timestamp
 from tests.support.site import Site, finish
 from tests.support.waiting import until
 
-BACKUP = "backup/databases"
+BACKUP = "backup"
 
 
 def job_record_path(site: Site, job: str = BACKUP) -> Path:

@@ -26,13 +26,13 @@ _KILLS_OF_EACH_KIND = 3
 _RESTORES = 20
 
 _THIN_SCHEDULE = {
-    "vaults.databases.schedule": "0 0 * * *",
+    "schedule.backup": "0 0 * * *",
     "schedule.prune": "30 4 * * 1,4",
     "schedule.verify": None,
     "schedule.reap": None,
 }
 _DEFAULT_SCHEDULE = {
-    "vaults.databases.schedule": "0 */6 * * *",
+    "schedule.backup": "0 */6 * * *",
     **{f"schedule.{job}": getattr(ScheduleConfig(), job) for job in ("prune", "verify", "reap")},
 }
 _EDITS: tuple[dict[str, Any], ...] = (
@@ -45,9 +45,8 @@ _EDITS: tuple[dict[str, Any], ...] = (
 _ROTATIONS = ("passphrase cluster", "passphrase databases", "signing-key")
 
 _LATEST_KILLS = (
-    Kill("backup/cluster", "put", 12),
-    Kill("backup/cluster", "commit", 2),
-    Kill("backup/databases", "put", 8),
+    Kill("backup", "put", 12),
+    Kill("backup", "commit", 2),
     Kill("prune", "open", 12),
     Kill("prune", "delete", 20),
     Kill("prune", "commit", 4),
@@ -83,7 +82,7 @@ def plan_few_days() -> list[Day]:
     }
 
     return [
-        Day(edit={"schedule.reap": None}, install="blog", kill=Kill("backup/databases", "put", 3)),
+        Day(edit={"schedule.reap": None}, install="blog", kill=Kill("backup", "put", 3)),
         Day(edit={**_THIN_SCHEDULE, "schedule.prune": "30 4 * * *"}, is_vault_away=True),
         Day(),
         Day(delete="blog", rotate=_ROTATIONS),

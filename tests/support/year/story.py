@@ -278,8 +278,8 @@ def _check_jobs(day: Day, events: Sequence[dict[str, Any]]) -> Iterator[str]:
         return
 
     succeeded = {event["job"] for event in events if event["outcome"] == "done"}
-    for job in {"backup/cluster", "backup/databases"} - succeeded:
-        yield f"{job} has not succeeded"
+    if "backup" not in succeeded:
+        yield "the backup has not succeeded"
 
     for event in events:
         was_killed = day.kill and event["job"] == day.kill.job and "killed by signal" in event["summary"]

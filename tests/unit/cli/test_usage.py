@@ -164,7 +164,7 @@ def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
     ("line", "expected"),
     [
         ("restore --config my.yaml --to ", ["spare"]),
-        ("schedule once --config my.yaml b", ["backup", "backup/cluster"]),
+        ("schedule once --config my.yaml b", ["backup"]),
         ("restore --mode ", ["etcd", "manifests"]),
         ("runbook every", ["every-node-lost"]),
         ("drill run worker-d", ["worker-down"]),
@@ -175,7 +175,7 @@ def test_completion_offers_known_and_harmless_names(
     line: str, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    vault = '{url: a, passphrase: {env: UNSET}, schedule: "0 3 * * *"}'
+    vault = "{url: a, passphrase: {env: UNSET}}"
     Path("my.yaml").write_text(
         f"cluster: {{kubeconfig: a}}\nvaults: {{cluster: {vault}}}\ntargets: {{spare: {{}}, $(id): {{}}}}"
     )

@@ -28,10 +28,10 @@ cluster:
   servers: [{name: k3s-mgr, address: 192.0.2.10}]
 vaults:
   cluster:   {url: "ssh://u1-sub1@box.example:23/./k3s-cluster", passphrase: {file: /etc/drkit/passphrase},
-              ssh: {key: ~/.ssh/box, known_hosts: ~/.ssh/known_hosts}, remote_path: borg-1.4, schedule: "0 3 * * *",
+              ssh: {key: ~/.ssh/box, known_hosts: ~/.ssh/known_hosts}, remote_path: borg-1.4,
               keep: {daily: 7, weekly: 4}}
   databases: {url: "ssh://u1-sub1@box.example:23/./k3s-db", passphrase: {file: /etc/drkit/passphrase},
-              schedule: "0 */6 * * *", keep: {daily: 7, weekly: 4}}
+              keep: {daily: 7, weekly: 4}}
 signing_key: {file: /etc/drkit/signing.key}
 databases:
   - {cnpg: postgres/main-db}
@@ -121,11 +121,6 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
         (MINIMAL + "volumes: [{exclude: [a]}]\n", "3:11: volumes.0", "{claim: NAMESPACE/NAME}"),
         (MINIMAL + "volumes: [{claim: a/b, exclude: [./x]}]\n", "3:34: volumes.0.exclude.0", "such as cache"),
         (MINIMAL + "cluster: {vaults: []}\n", "3:11: cluster.vaults", "at least 1"),
-        (
-            "cluster: {vaults: [b]}\nvaults: {b: {url: v, passphrase: {env: X}, schedule: 0 3 * * *}}\n",
-            "1:1",
-            "no schedule at vault b",
-        ),
         ("vaults: {}\n", "1:1: vaults", "expected"),
         ("cluster: {}\n", "1:1: vaults", "missing"),
         ("vaults:\n  cluster: {url: 'http://x/y', passphrase: {env: X}}\n", "2:13: vaults.cluster.url", "ssh://"),

@@ -17,7 +17,7 @@ from drkit.common.progress import LOG_FORMAT_VARIABLE
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
-from drkit.service.in_cluster.chart_release import ChartRelease, job_component
+from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.schedule.job_logs import JobLog, JobLogs
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.jobs import require_job, require_jobs
@@ -131,12 +131,11 @@ def _is_active(config: Config, job: str) -> bool:
 
 def _start_kubernetes_job(config: Config, job: str) -> None:
     release = ChartRelease.of(config)
-    component = job_component(job)
 
-    if release.pods(component):
+    if release.pods(job):
         _log.info("not starting job %s: it already has a pod", job)
     else:
-        release.start_job(component)
+        release.start_job(job)
 
 
 def _start_process(config_file: Path, job: str) -> None:

@@ -34,7 +34,7 @@ targets:
   "new-one": {provider: hetzner, token: {env: OTHER}, servers: [a]}
 notify:
   urls: [{file: mail}]
-  ping: {backup/databases: {env: PING_URL}}
+  ping: {backup: {env: PING_URL}}
 # the end
 """
 
@@ -60,7 +60,7 @@ def test_every_secret_and_file_in_the_configuration_is_found() -> None:
         "targets.new one.token",
         "targets.new-one.token",
         "notify.urls.0",
-        "notify.ping.backup/databases",
+        "notify.ping.backup",
     }
 
 

@@ -110,7 +110,7 @@ def test_crowded_time_line_keeps_the_one_failure() -> None:
 
 def test_logs_are_bounded_and_keep_errors_and_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    logs = JobLogs("shop", "backup/databases")
+    logs = JobLogs("shop", "backup")
     for days in reversed(range(RETAINED_LOGS + 5)):
         logs.add(NOON - timedelta(days=days), LogLine(at=NOON, level=LogLevel.INFO, message="starting"))
     for level in (*[LogLevel.INFO] * 500, LogLevel.ERROR):

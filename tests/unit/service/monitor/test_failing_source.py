@@ -8,12 +8,12 @@ from drkit.service.status.facts import JobFacts
 from tests.support.builders import NOON
 from tests.support.monitor.facts import GOOD_POINT, make_facts
 
-JOB = "job/backup/databases"
+JOB = "job/backup"
 REPORTED = {JOB: SentAlert("the job failed; incomplete: database/shop-2, globals/shop-2", NOON, NOON)}
 
 
 def alerts(*, is_job_failing: bool) -> set[str]:
-    jobs = (JobFacts("backup/databases", "backup", failing=is_job_failing),)
+    jobs = (JobFacts("backup", "backup", failing=is_job_failing),)
     status = assess_status(make_facts(GOOD_POINT, names=("billing", "shop", "shop-2"), jobs=jobs))
     return {alert.subject for alert in alerts_from_status(status, REPORTED).active}
 

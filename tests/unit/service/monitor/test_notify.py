@@ -15,13 +15,11 @@ from drkit.backup.new_sources import announce_new_sources
 from drkit.common import redaction, state
 from drkit.common.errors import ConfigurationError, DeliveryFailed
 from drkit.common.findings import Finding
-from drkit.common.progress import TextLog
 from drkit.config.model import Config
 from drkit.service.monitor.alerts import SentAlert, SentAlerts, compose_notification, record_sent, select_changes
 from drkit.service.monitor.channels import PingClient
-from drkit.service.monitor.job_events import JobChange, JobHealth
+from drkit.service.monitor.job_events import JobChange
 from drkit.service.monitor.notifier import Notifier
-from drkit.service.schedule.job_records import JobRecord, JobStore
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import JobFacts, VaultFacts
 from tests.support.builders import NOON, descriptor, point, source
@@ -182,37 +180,6 @@ def test_pings_signal_start_success_and_failure(harness: NotifierHarness) -> Non
         ("/ping/0123456789abcdef?rid=1", "the box does not answer"),
         ("/ping/0123456789abcdef/fail?rid=1", "the box does not answer"),
     ]
-
-
-@pytest.mark.parametrize(
-    ("health", "hours_since_run", "has_own_switch", "problem"),
-    [
-        (JobHealth.OK, 20, False, ""),
-        (JobHealth.FAILING, 1, False, "backup/cluster is failing"),
-        (JobHealth.OK, 30, False, "backup/cluster is overdue"),
-        (JobHealth.FAILING, 1, True, ""),
-    ],
-)
-def test_success_of_one_backup_does_not_hide_the_other_from_their_switch(
-    harness: NotifierHarness, health: JobHealth, hours_since_run: int, problem: str, *, has_own_switch: bool
-) -> None:
-    daily = "0 3 * * *"
-    vault = {"passphrase": {"env": "X"}, "schedule": daily}
-    switches = ["backup", "backup/cluster"] if has_own_switch else ["backup"]
-    harness.config = Config.model_validate(
-        {
-            "cluster": {"name": "docfast", "kubeconfig": "kubeconfig"},
-            "vaults": {name: {"url": name, **vault} for name in ("cluster", "databases")},
-            "notify": {"ping": {name: {"env": "PING_URL"} for name in switches}},
-        }
-    )
-    record = JobRecord(cron=daily, zone="UTC", handled_until=NOON - hours_since_run * HOUR, health=health)
-    JobStore("docfast", TextLog()).put("backup/cluster", record)
-
-    harness.new_notifier()(event(JobChange.SUCCESS, job="backup/databases", summary=""))
-
-    suffix = "/fail" if problem else ""
-    assert harness.pings() == [(f"/ping/0123456789abcdef{suffix}?rid=1", problem)]
 
 
 def test_ping_is_retried_and_its_failure_is_only_a_warning(server: Sink, harness: NotifierHarness) -> None:

@@ -106,18 +106,18 @@ def test_jobs_start_in_order_as_their_predecessors_are_killed(fork: Fork, tmp_pa
 
 def test_jobs_that_wait_for_volumes_delay_no_database_backup(fork: Fork, tmp_path: Path) -> None:
     """The drill waits for both backups, although the second one came after it."""
-    volumes = enqueue(fork, tmp_path / "cluster", replace(using("backup/cluster", "c"), transfers_volumes=True))
+    volumes = enqueue(fork, tmp_path / "cluster", replace(using("copy", "c"), transfers_volumes=True))
     enqueue(fork, tmp_path / "drills", using("drills", "cdw"))
-    databases = enqueue(fork, tmp_path / "databases", using("backup/databases", "d"))
-    assert [(tmp_path / name).read_text() for name in ("drills", "databases")] == ["backup/cluster", "running"]
+    databases = enqueue(fork, tmp_path / "databases", using("backup", "d"))
+    assert [(tmp_path / name).read_text() for name in ("drills", "databases")] == ["copy", "running"]
     assert find_blocker(using("wal-lag", "w")) == ""
     kill(volumes)
     assert find_blocker(using("wal-lag", "w")) == "drills"
     tickets = {
         1: JobTicket(job="drills", uses=frozenset("cdw")),
-        2: JobTicket(job="backup/databases", uses=frozenset("d"), since=BEGIN),
+        2: JobTicket(job="backup", uses=frozenset("d"), since=BEGIN),
     }
-    assert job_queue.find_blocker(using("drills", "cdw"), 1, tickets, BEGIN) == "backup/databases"
+    assert job_queue.find_blocker(using("drills", "cdw"), 1, tickets, BEGIN) == "backup"
     kill(databases)
     until(lambda: (tmp_path / "drills").read_text() == "running")
 
@@ -125,12 +125,12 @@ def test_jobs_that_wait_for_volumes_delay_no_database_backup(fork: Fork, tmp_pat
 @pytest.mark.parametrize(
     ("running", "minutes", "waiting", "blocker"),
     [
-        ("verify", 29, "backup/databases", "verify"),
-        ("verify", 31, "backup/databases", ""),
+        ("verify", 29, "backup", "verify"),
+        ("verify", 31, "backup", ""),
         ("verify", 31, "wal-lag", ""),
         ("verify", 600, "prune", "verify"),
         ("verify", 600, "drills", "verify"),
-        ("drills", 600, "backup/databases", "drills"),
+        ("drills", 600, "backup", "drills"),
     ],
 )
 def test_only_urgent_jobs_join_a_long_transfer(running: str, minutes: int, waiting: str, blocker: str) -> None:

@@ -16,7 +16,7 @@ from drkit.service.schedule.jobs import CronSchedule, DueRun, ScheduledJob
 from drkit.service.schedule.overview import describe_job
 
 NIGHTLY = CronSchedule("0 3 * * *")
-JOB = ScheduledJob("backup/cluster", BACKUP, NIGHTLY, 60.0, (), frozenset({"cluster"}))
+JOB = ScheduledJob("backup", BACKUP, NIGHTLY, 60.0, (), frozenset({"cluster"}))
 MONDAY = datetime(2026, 3, 2, 3, tzinfo=UTC)
 DAY = timedelta(days=1)
 MINUTE = timedelta(minutes=1)
@@ -189,7 +189,7 @@ def test_missed_runs_are_reported_in_one_event() -> None:
 def test_show_lists_next_run_and_last_result() -> None:
     """The table uses the schedule's time zone, and JSON uses UTC."""
     berlin = CronSchedule("0 3 * * *", "Europe/Berlin")
-    job = ScheduledJob("backup/cluster", BACKUP, berlin, 60.0, ("backup", "cluster"), frozenset())
+    job = ScheduledJob("backup", BACKUP, berlin, 60.0, ("backup", "cluster"), frozenset())
     initial = job_records.new_record(berlin, MONDAY - DAY)
     failed = job_records.mark_finished(initial, job, _ended(MONDAY - timedelta(hours=1), MONDAY, JobOutcome.FAILED, 12))
     other = ScheduledJob("prune", "prune", NIGHTLY, 60.0, ("prune",), frozenset())
@@ -200,7 +200,7 @@ def test_show_lists_next_run_and_last_result() -> None:
     ]
     assert [list(job_row(entry, MONDAY + MINUTE).values()) for entry in jobs] == [
         [
-            "backup/cluster",
+            "backup",
             "0 3 * * * Europe/Berlin",
             "2026-03-03 03:00",
             "2026-03-02 04:00",

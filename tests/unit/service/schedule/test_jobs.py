@@ -17,8 +17,8 @@ from drkit.service.schedule.overview import JobOverview, describe_job
 
 VAULTS = """\
 vaults:
-  cluster: {url: one, passphrase: {env: A}, schedule: "0 3 * * *"}
-  databases: {url: two, passphrase: {env: A}, schedule: "0 */6 * * *"}
+  cluster: {url: one, passphrase: {env: A}}
+  databases: {url: two, passphrase: {env: A}}
 """
 BOTH_VAULTS = frozenset({"cluster", "databases"})
 CLUSTER_LOCK = frozenset({CLUSTER_RESOURCE})
@@ -35,8 +35,7 @@ def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
     jobs = _jobs(tmp_path, VAULTS)
 
     assert {name: job.times.cron for name, job in jobs.items()} == {
-        "backup/cluster": "0 3 * * *",
-        "backup/databases": "0 */6 * * *",
+        "backup": "0 */6 * * *",
         "prune": "30 4 * * *",
         "verify": "0 5 * * 1-6",
         "verify-deep": "0 5 * * 0",
@@ -45,9 +44,9 @@ def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
     assert {job.limit for job in jobs.values()} == {12 * 3600.0}
 
     common = ("--config", str(tmp_path / "drkit.yaml"), "--json")
-    assert jobs["backup/cluster"].arguments == ("backup", "cluster", "--scheduled", *common)
+    assert jobs["backup"].arguments == ("backup", "--scheduled", *common)
     assert jobs["verify-deep"].arguments == ("verify", "--deep", *common)
-    assert jobs["backup/cluster"].uses == {"cluster"}
+    assert jobs["backup"].uses == BOTH_VAULTS
     assert jobs["prune"].uses == BOTH_VAULTS
 
 
@@ -57,21 +56,19 @@ def test_jobs_that_transfer_volumes_have_no_limit(tmp_path: Path) -> None:
     extra += "schedule: {limit: 1h}\n"
     jobs = _jobs(tmp_path, VAULTS + extra)
     assert {name: (job.limit, job.transfers_volumes) for name, job in jobs.items()} == {
-        "backup/cluster": (math.inf, True),
-        "backup/databases": (3600, False),
+        "backup": (math.inf, True),
         "prune": (3600, False),
         "verify": (math.inf, True),
         "verify-deep": (math.inf, True),
     }
-    overview = describe_job(jobs["backup/cluster"], None, datetime.now(UTC), scheduler_running=False)
+    overview = describe_job(jobs["backup"], None, datetime.now(UTC), scheduler_running=False)
     assert JobOverview.model_validate_json(overview.model_dump_json()).limit_seconds is None
 
 
 def test_backup_locks_every_vault_it_writes_to(tmp_path: Path) -> None:
     offsite = "  offsite: {url: three, passphrase: {env: A}}\ncluster: {vaults: [cluster, offsite]}\n"
     jobs = _jobs(tmp_path, VAULTS + offsite)
-    assert jobs["backup/cluster"].uses == {"cluster", "offsite"}
-    assert jobs["backup/databases"].uses == {"databases"}
+    assert jobs["backup"].uses == {"cluster", "databases", "offsite"}
 
 
 def test_times_limits_and_optional_jobs_are_configurable(tmp_path: Path) -> None:
@@ -89,7 +86,7 @@ rehearsal: {budget: 1}
 
     jobs = _jobs(tmp_path, VAULTS + extra)
 
-    assert set(jobs) == {"backup/cluster", "backup/databases", "verify", "verify-deep", "drills", "rehearsal"}
+    assert set(jobs) == {"backup", "verify", "verify-deep", "drills", "rehearsal"}
     assert {job.times.zone for job in jobs.values()} == {"Europe/Berlin"}
     assert {job.limit for job in jobs.values()} == {6 * 3600}
     assert jobs["verify"].times.cron == "15 5 * * *"
@@ -169,15 +166,10 @@ def test_invalid_schedule_is_reported_with_its_position(tmp_path: Path, text: st
     assert message in error.value.message
 
 
-def test_invalid_vault_schedule_is_reported_with_its_position(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"drkit.yaml:3:47: vaults.databases.schedule: expected minute"):
-        _jobs(tmp_path, VAULTS.replace("0 */6 * * *", "@daily"))
-
-
 def test_scheduler_without_jobs_exits_with_an_error(tmp_path: Path) -> None:
     file = tmp_path / "drkit.yaml"
     unscheduled = "vaults: {cluster: {url: one, passphrase: {env: A}}}\n"
-    file.write_text(unscheduled + "schedule: {prune: null, verify: null, verify_deep: null}\n")
+    file.write_text(unscheduled + "schedule: {backup: null, prune: null, verify: null, verify_deep: null}\n")
     result = CliRunner().invoke(app, ["schedule", "run", "--config", str(file)])
     assert result.exit_code == 4
     assert "nothing is scheduled" in result.output

@@ -42,7 +42,7 @@ NO_KEY = RecoveryKeyFacts(findings=(Finding(subject="recovery-key", message="no 
 
 def test_job_and_recovery_problems_are_risks_and_unfinished_restores_notes() -> None:
     jobs = (
-        JobFacts("backup/databases", "backup", failing=True, summary="exit 10"),
+        JobFacts("backup", "backup", failing=True, summary="exit 10"),
         JobFacts("prune", "prune", failing=False, due=parse_timestamp("2026-03-01T11:00:00Z")),
         JobFacts("verify-deep", "verify-deep", failing=False, due=parse_timestamp("2026-03-01T12:45:00Z")),
     )
@@ -51,7 +51,7 @@ def test_job_and_recovery_problems_are_risks_and_unfinished_restores_notes() -> 
     )
 
     result = assess_status(make_facts(GOOD_POINT, jobs=jobs, recovery=NO_KEY, restores=(interrupted,)))
-    assert finding_keys(result, AT_RISK) == ["job/backup/databases", "job/prune/missed", "recovery-key"]
+    assert finding_keys(result, AT_RISK) == ["job/backup", "job/prune/missed", "recovery-key"]
     assert finding_keys(result, Severity.NOTE) == ["restore/spare"]
 
 

@@ -10,7 +10,6 @@ from drkit.backup.verify import recoverability
 from drkit.common import state
 from drkit.common.clock import parse_timestamp
 from drkit.common.progress import TextLog
-from drkit.config.model import Config
 from drkit.service.monitor.job_events import JobHealth, JobOutcome
 from drkit.service.schedule import job_records
 from drkit.service.schedule.job_records import FinishedRun, JobStore, lock_name
@@ -46,11 +45,11 @@ def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
     run = {"due": NOON, "started": NOON, "ended": NOON + HOUR, "seconds": 3600.0, "summary": "the box is away"}
     last = FinishedRun.model_validate({**run, "outcome": JobOutcome.FAILED, "exit_code": 10})
     fresh = job_records.new_record(CronSchedule("0 */6 * * *"), NOON)
-    store.put("backup/databases", fresh.model_copy(update={"health": JobHealth.FAILING, "last": last}))
+    store.put("backup", fresh.model_copy(update={"health": JobHealth.FAILING, "last": last}))
 
     [found] = job_records.read_job_facts(configuration, file, NOON + HOUR)
     assert (found.name, found.failing, found.exit_code, found.summary) == (
-        "backup/databases",
+        "backup",
         True,
         10,
         "the box is away",
@@ -61,19 +60,7 @@ def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
     assert finding_keys(
         assess_status(make_facts(GOOD_POINT, now=late, jobs=job_records.read_job_facts(configuration, file, late))),
         AT_RISK,
-    ) == ["job/backup/databases"]
+    ) == ["job/backup"]
 
     with state.exclusive_lock(lock_name("docfast"), "drkit schedule run", 0, RuntimeError, lambda _: None):
         assert job_records.read_job_facts(configuration, file, late)[0].due == parse_timestamp("2026-03-01T20:00:00Z")
-
-
-def test_combined_cronjob_backup_is_listed_unless_scheduler_records_exist(tmp_path: Path) -> None:
-    vault = {"url": "/srv/vault", "passphrase": {"env": "A"}, "schedule": "0 3 * * *"}
-    configuration = Config.model_validate({"cluster": {"name": "docfast"}, "vaults": {"cluster": vault}})
-    store = JobStore("docfast", TextLog())
-    store.put("backup", job_records.new_record(CronSchedule("0 3 * * *"), NOON))
-    assert [job.name for job in job_records.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == ["backup"]
-    store.put("backup/cluster", job_records.new_record(CronSchedule("0 3 * * *"), NOON))
-    assert [job.name for job in job_records.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == [
-        "backup/cluster"
-    ]

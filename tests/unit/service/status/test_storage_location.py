@@ -18,7 +18,7 @@ from tests.support.monitor.facts import GOOD_POINT, finding_keys, make_facts
 
 
 def configure(vault: dict[str, Any], **sections: Any) -> Config:
-    remote = {"url": "ssh://192.0.2.9/./a", "passphrase": {"env": "X"}, "schedule": "0 3 * * *"}
+    remote = {"url": "ssh://192.0.2.9/./a", "passphrase": {"env": "X"}}
     cluster = {"servers": [{"name": "k3s-1", "address": "192.0.2.77"}]}
     return Config.model_validate(
         {"cluster": cluster, "vaults": {"cluster": remote, "databases": remote | vault}, **sections}
@@ -49,4 +49,4 @@ def test_next_backup_must_be_scheduled() -> None:
     assert risks(scheduler=read_scheduler_facts(configure({}, schedule={"external": True}))) == ["external-schedule"]
     with state.exclusive_lock(lock_name("cluster"), "drkit schedule run", 0, RuntimeError, lambda _: None):
         assert risks(scheduler=read_scheduler_facts(configure({}))) == []
-        assert risks(scheduler=read_scheduler_facts(configure({"schedule": None}))) == ["scheduler/databases"]
+        assert risks(scheduler=read_scheduler_facts(configure({}, schedule={"backup": None}))) == ["scheduler/backup"]

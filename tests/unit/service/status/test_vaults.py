@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from drkit.common.clock import parse_timestamp
 from drkit.service.monitor.alerts import SentAlert, alerts_from_status
 from drkit.service.status import report
 from drkit.service.status.assess import assess_status
-from drkit.service.status.facts import JobFacts, VaultFacts
+from drkit.service.status.facts import VaultFacts
 from drkit.service.status.model import AT_RISK, VAULTS_BUSY
 from tests.support.builders import NOON, point, source
 from tests.support.monitor.facts import GOOD_POINT, HOUR, finding_keys, make_facts
@@ -38,20 +37,16 @@ def test_empty_vault_is_reported() -> None:
     assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full))), AT_RISK) == [
         "vault/databases/empty"
     ]
-    idle = JobFacts("backup/databases", "backup", failing=False, succeeded=parse_timestamp("2026-03-01T11:00:00Z"))
-    assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full), jobs=(idle,))), AT_RISK) == [], (
-        "its job finds none to back up"
-    )
+    unused = frozenset({"databases"})
+    assert not assess_status(make_facts(GOOD_POINT, vaults=(empty, full), unused_vaults=unused)).is_alarm
 
 
 def test_locked_vault_does_not_make_its_backups_look_stale() -> None:
     """The other vault lists only an old backup of the database."""
-    busy = VaultFacts("databases", reachable=False, error="it is locked", every=6 * 3600, busy=True)
+    busy = VaultFacts("databases", reachable=False, error="it is locked", busy=True)
     old = point(NOON - 400 * HOUR, [source(), source("datastore", vault="cluster")])
     recent = point(NOON, [source("datastore", vault="cluster")], verified="restored", tail="def456")
-    result = assess_status(
-        make_facts(recent, old, vaults=(busy, VaultFacts("cluster", reachable=True, every=86400, points=2)))
-    )
+    result = assess_status(make_facts(recent, old, vaults=(busy, VaultFacts("cluster", reachable=True, points=2))))
     assert ({item.source for item in result.sources if item.unknown}, finding_keys(result, AT_RISK)) == (
         {"database/billing"},
         [VAULTS_BUSY],
