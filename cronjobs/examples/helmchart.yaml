@@ -21,12 +21,10 @@ spec:
         url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster
         passphrase: {file: cluster.passphrase}
         ssh: {key: cluster.ssh-key, prune_key: cluster.prune-key, space_key: vaults.space-key, known_hosts: known_hosts}
-        schedule: "0 3 * * *"
       databases:
         url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/databases
         passphrase: {file: databases.passphrase}
         ssh: {key: databases.ssh-key, prune_key: databases.prune-key, space_key: vaults.space-key, known_hosts: known_hosts}
-        schedule: "0 */6 * * *"
     databases:
       - {cnpg: postgres/main-db, continuous: true}
     patches:

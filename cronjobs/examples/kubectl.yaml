@@ -132,7 +132,6 @@ data:
           "passphrase": {
             "file": "cluster.passphrase"
           },
-          "schedule": "0 3 * * *",
           "ssh": {
             "key": "cluster.ssh-key",
             "known_hosts": "known_hosts",
@@ -145,7 +144,6 @@ data:
           "passphrase": {
             "file": "databases.passphrase"
           },
-          "schedule": "0 */6 * * *",
           "ssh": {
             "key": "databases.ssh-key",
             "known_hosts": "known_hosts",
@@ -277,7 +275,7 @@ spec:
         app.kubernetes.io/component: service
         drkit.dev/state: shared
       annotations:
-        checksum/config: e229244ffcc669c26f1205147dda285413984cfc27305fc5854681101a5b7021
+        checksum/config: eeda5265315f5610201adcc8c9a8b4935f8c8ff2622e740521ecad3984645c89
         kubectl.kubernetes.io/default-container: drkit
         prometheus.io/scrape: "true"
         prometheus.io/port: "9090"
@@ -376,109 +374,11 @@ spec:
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: drkit-backup-cluster
+  name: drkit-backup
   namespace: drkit
   labels:
     app.kubernetes.io/name: drkit
-    app.kubernetes.io/component: backup-cluster
-spec:
-  schedule: "0 3 * * *"
-  timeZone: "UTC"
-  concurrencyPolicy: Forbid
-  successfulJobsHistoryLimit: 1
-  failedJobsHistoryLimit: 3
-  jobTemplate:
-    metadata:
-      labels:
-        app.kubernetes.io/name: drkit
-        app.kubernetes.io/component: backup-cluster
-    spec:
-      ttlSecondsAfterFinished: 604800
-      # drkit enforces the job's time limit, and retries what can pass. Kubernetes only repeats a killed pod.
-      backoffLimit: 1
-      podFailurePolicy:
-        rules:
-          - action: FailJob
-            onExitCodes: {operator: NotIn, values: [130, 137, 143]}
-      template:
-        metadata:
-          labels:
-            app.kubernetes.io/name: drkit
-            app.kubernetes.io/component: backup-cluster
-            drkit.dev/state: shared
-        spec:
-          restartPolicy: Never
-          serviceAccountName: drkit
-          enableServiceLinks: false
-          terminationGracePeriodSeconds: 150 # a job has 120 seconds to revert its changes
-          nodeSelector:
-            node-role.kubernetes.io/control-plane: "true"
-          affinity:
-            podAffinity:
-              requiredDuringSchedulingIgnoredDuringExecution:
-                - topologyKey: kubernetes.io/hostname
-                  labelSelector: {matchLabels: {drkit.dev/state: shared}}
-          tolerations:
-            - {key: node-role.kubernetes.io/control-plane, operator: Exists}
-            - {key: node-role.kubernetes.io/master, operator: Exists}
-            - {key: CriticalAddonsOnly, operator: Exists}
-            # A cluster that is tuned for a fast failover would evict a running backup after seconds.
-            - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 600}
-            - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 600}
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 10001 # the image's user: OpenSSH refuses one that is not in /etc/passwd
-            runAsGroup: 10001
-            fsGroup: 10001
-            fsGroupChangePolicy: OnRootMismatch
-            seccompProfile: {type: RuntimeDefault}
-          containers:
-            - name: drkit
-              image: "drkit:0.1.0"
-              imagePullPolicy: Never
-              args: ["kubernetes","job","backup/cluster"]
-              env:
-                - {name: DRKIT_COMPONENT, value: backup-cluster}
-                - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
-                - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
-                - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}
-                # Not the shared cache, where one pod could plant a program for the others.
-                - {name: DRKIT_PROGRAMS_DIR, value: /tmp/programs}
-                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
-              resources:
-                requests: {cpu: 100m, memory: 256Mi}
-                limits: {memory: 1Gi}
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities: {drop: [ALL]}
-              volumeMounts:
-                - {name: config, mountPath: /etc/drkit/drkit.yaml, subPath: drkit.yaml, readOnly: true}
-                - {name: scenarios, mountPath: /etc/drkit/chaos, readOnly: true}
-                - {name: keys, mountPath: /etc/drkit/keys, readOnly: true}
-                # Not the home directory, where one pod could plant an ~/.ssh/config for the others.
-                - {name: state, mountPath: /var/lib/drkit/shared}
-                - {name: tmp, mountPath: /tmp}
-          volumes:
-            - {name: config, configMap: {name: drkit}}
-            - {name: scenarios, configMap: {name: drkit-scenarios, optional: true}}
-            - name: keys
-              projected:
-                defaultMode: 288 # 0440: OpenSSH accepts a key that its group can read if root owns it
-                sources:
-                  - secret: {name: drkit-keys}
-            - {name: state, persistentVolumeClaim: {claimName: drkit-state}}
-            - {name: tmp, emptyDir: {sizeLimit: 20Gi}}
----
-# Source: drkit/templates/cronjobs.yaml
-apiVersion: batch/v1
-kind: CronJob
-metadata:
-  name: drkit-backup-databases
-  namespace: drkit
-  labels:
-    app.kubernetes.io/name: drkit
-    app.kubernetes.io/component: backup-databases
+    app.kubernetes.io/component: backup
 spec:
   schedule: "0 */6 * * *"
   timeZone: "UTC"
@@ -489,7 +389,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: drkit
-        app.kubernetes.io/component: backup-databases
+        app.kubernetes.io/component: backup
     spec:
       ttlSecondsAfterFinished: 604800
       # drkit enforces the job's time limit, and retries what can pass. Kubernetes only repeats a killed pod.
@@ -502,7 +402,7 @@ spec:
         metadata:
           labels:
             app.kubernetes.io/name: drkit
-            app.kubernetes.io/component: backup-databases
+            app.kubernetes.io/component: backup
             drkit.dev/state: shared
         spec:
           restartPolicy: Never
@@ -534,9 +434,9 @@ spec:
             - name: drkit
               image: "drkit:0.1.0"
               imagePullPolicy: Never
-              args: ["kubernetes","job","backup/databases"]
+              args: ["kubernetes","job","backup"]
               env:
-                - {name: DRKIT_COMPONENT, value: backup-databases}
+                - {name: DRKIT_COMPONENT, value: backup}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
                 - {name: DRKIT_DOWNLOAD_PROGRAMS, value: "0"}

@@ -8,7 +8,7 @@ delay or corrupt the others, and each vault's archive has its own fingerprint.
 
 A *linked* source, such as a volume, is transferred by its node to a Borg repository of its own, and the vault gets only
 a small record of it. These transfers come first, and can take days. Meanwhile, the other sources are stored in
-*interim* points, in which each running transfer counts as a failed source.
+*interim* points, in which each running transfer counts as a failed source. ``moments.py`` orders the rest.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from threading import Lock
 from typing import NoReturn
 
@@ -25,12 +26,14 @@ from drkit import __version__
 from drkit.backup import prepare_vaults, sealing
 from drkit.backup.descriptor_budget import make_room
 from drkit.backup.linked_repositories import unsealed_transfers
+from drkit.backup.moments import Moment, plan_moments, read_moment
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
 from drkit.backup.recovery_key.publish import published_number
 from drkit.backup.review_point import PointReview, review_point
 from drkit.backup.sealing import Seal
 from drkit.backup.store_sources import VaultWriter
 from drkit.backup.transfer_sources import Transfers, start_transfers
+from drkit.backup.verify.recoverability import DAY, backup_interval
 from drkit.common import process
 from drkit.common.clock import Clock, format_timestamp
 from drkit.common.errors import BackupFailed, DrkitError, Interrupted
@@ -40,7 +43,7 @@ from drkit.common.text_format import first_lines, shorten
 from drkit.config.cluster_identity import expected_uid
 from drkit.config.model import Config
 from drkit.sources.interfaces.linked_source import LinkedSource
-from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source import AfterHook, Details, Source
 from drkit.sources.interfaces.source_discovery import InventoryReport
 from drkit.vault.base import VaultListing
 from drkit.vault.points import archive_names, selection, signing
@@ -55,8 +58,7 @@ _MAX_POSTDATING = timedelta(days=1)
 """How far a point may be dated ahead of the clock, so that it sorts after the newest one."""
 
 FIRST_INTERIM_SECONDS = 1800.0
-_NEXT_INTERIM_SECONDS = 86400.0
-"""How long transfers may run until the first interim point, and from then until each further one."""
+"""How long transfers may run until the first interim point. Further ones come as often as scheduled backups do."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +99,32 @@ class BackupOutcome:
         return tuple(sorted({*self.descriptor.incomplete_in, *self.unsealed}))
 
 
+@dataclass(frozen=True)
+class _Reads:
+    """The sources of a point, and the order in which they are read."""
+
+    sources: Sequence[Source]
+    moments: Sequence[Moment]
+    transfers: Transfers
+    running: Collection[str]
+    """The linked sources whose first transfer had not ended when the point was begun. They are in no moment."""
+
+    @property
+    def linked(self) -> list[Source]:
+        return [source for source in self.sources if isinstance(source, LinkedSource)]
+
+    def in_vault(self, sources: Iterable[Source], vault: str) -> list[Source]:
+        """Return those of the sources that a vault has. The result of a transfer takes its source's place."""
+        results = {key: result for key, result in self.transfers.results().items() if result.name not in self.running}
+        return [results.get((source.name, vault), source) for source in sources if vault in source.vaults]
+
+    def by_vault(self) -> dict[str, list[Source]]:
+        """Return the sources of each vault in that order. The records of the linked ones come last."""
+        ordered = [*(source for moment in self.moments for source in moment.sources), *self.linked]
+        vaults = dict.fromkeys(vault for source in self.sources for vault in source.vaults)
+        return {vault: [source for source in ordered if vault in source.vaults] for vault in vaults}
+
+
 def create_point(
     site: Site,
     sources: Sequence[Source],
@@ -125,8 +153,12 @@ def create_point(
     report = inventory or InventoryReport()
 
     def seal_point(transfers: Transfers) -> BackupOutcome:
-        by_vault = _sources_by_vault(sources, transfers)
-        return _store_and_seal(site, by_vault, clock, reporter, report, manual, before_undo=before_undo)
+        running = transfers.running()
+
+        # An undo has stopped the applications whose data it saves.
+        transferred = {} if before_undo else transfers.transferred(running)
+        reads = _Reads(sources, plan_moments(sources, transferred, report.applications), transfers, running)
+        return _store_and_seal(site, reads, clock, reporter, report, manual, before_undo=before_undo)
 
     with ExitStack() as stack:
         if any(isinstance(source, LinkedSource) for source in sources):
@@ -137,24 +169,13 @@ def create_point(
             if before_undo:
                 transfers.wait(None)  # without a time limit
             else:
-                _wait_with_interim_points(transfers, seal_point, reporter)
+                _wait_with_interim_points(transfers, seal_point, backup_interval(site.config), reporter)
 
         return seal_point(transfers)
 
 
-def _sources_by_vault(sources: Sequence[Source], transfers: Transfers) -> dict[str, list[Source]]:
-    """Return what to store in each vault. The result of a finished transfer takes the place of its linked source."""
-    results = transfers.results()
-    vaults = dict.fromkeys(vault for source in sources for vault in source.vaults)
-
-    by_vault = {}
-    for vault in vaults:
-        by_vault[vault] = [results.get((source.name, vault), source) for source in sources if vault in source.vaults]
-    return by_vault
-
-
 def _wait_with_interim_points(
-    transfers: Transfers, seal_point: Callable[[Transfers], object], reporter: Reporter
+    transfers: Transfers, seal_point: Callable[[Transfers], object], interval: float | None, reporter: Reporter
 ) -> None:
     """Wait for all transfers. An interim point that fails is only a warning, so that they can continue."""
     seconds = FIRST_INTERIM_SECONDS
@@ -168,12 +189,12 @@ def _wait_with_interim_points(
         except DrkitError as error:
             reporter.warn(error.message_with_hint)
 
-        seconds = _NEXT_INTERIM_SECONDS
+        seconds = interval or DAY
 
 
 def _store_and_seal(
     site: Site,
-    sources_by_vault: Mapping[str, Sequence[Source]],
+    reads: _Reads,
     clock: Clock,
     reporter: Reporter,
     inventory: InventoryReport,
@@ -182,13 +203,15 @@ def _store_and_seal(
     before_undo: bool,
 ) -> BackupOutcome:
     config = site.config
+    sources_by_vault = reads.by_vault()
     vaults = {name: site.vaults[name] for name in sources_by_vault}
 
     with (
         site.lock_vaults(vaults, "drkit backup", reporter),
         closing(_NewPoint(site, sources_by_vault, clock, reporter)) as point,
     ):
-        for warning in (*inventory.warnings, *describe_unreadable_records(vaults.values(), site.slug)):
+        unreadable_records = describe_unreadable_records(vaults.values(), site.slug)
+        for warning in filter(None, (inventory.error, *inventory.warnings, *unreadable_records)):
             point.warn(warning)
 
         ready, failed = prepare_all_vaults(config, vaults, site.vaults, clock, reporter)
@@ -197,7 +220,7 @@ def _store_and_seal(
         point.date_after(ready.values())
 
         with point.removed_if_interrupted(ready):
-            entries = point.store_sources(ready, failed)
+            entries = point.store_sources(reads, ready, failed)
             draft = point.describe(entries, inventory, before_undo=before_undo)
             draft = draft.replace(configuration=published_number(site))
             if manual is not None:
@@ -207,6 +230,12 @@ def _store_and_seal(
 
         point.record_archives()
         return outcome
+
+
+def _with_after_hooks(entry: SourceEntry, after_hooks: Mapping[str, list[AfterHook]]) -> SourceEntry:
+    if not entry.stored or entry.name not in after_hooks:
+        return entry
+    return entry.replace(details=entry.details | Details(after_hooks=after_hooks[entry.name]).document())
 
 
 def _may_create_key(config: Config, ready: Iterable[PreparedVault]) -> bool:
@@ -334,7 +363,7 @@ class _NewPoint:
     # Storing
 
     def store_sources(
-        self, ready: Mapping[str, PreparedVault], failed: Mapping[str, DrkitError]
+        self, reads: _Reads, ready: Mapping[str, PreparedVault], failed: Mapping[str, DrkitError]
     ) -> tuple[SourceEntry, ...]:
         """Write to the ready vaults in parallel. Return an entry for each source and vault, stored or failed."""
         entries: list[SourceEntry] = []
@@ -342,20 +371,40 @@ class _NewPoint:
             for source in self._sources_by_vault[name]:
                 entries.append(self._writers[name].report_failure(source, error))
 
-        with ThreadPoolExecutor(max_workers=len(ready), thread_name_prefix="vault") as pool:
-            futures = [pool.submit(self._writers[name].store_all) for name in ready]
-            try:
-                for future in futures:
-                    entries += future.result()
-            except BaseException:
-                process.stop_all()  # otherwise, leaving the pool would wait until the other vaults are done
-                raise
+        store = partial(self._store, ready, reads)
+        after_hooks: dict[str, list[AfterHook]] = {}
+
+        with ExitStack() as stack:
+            for name in ready:
+                stack.enter_context(self._writers[name].phase)
+
+            for moment in reads.moments:
+                if hooks := read_moment(moment, store, reads.transfers, self.warn):
+                    after_hooks |= {source.name: hooks for source in (*moment.sources, *moment.files)}
+
+            store(reads.linked)
+
+        for name in ready:
+            entries += [_with_after_hooks(entry, after_hooks) for entry in self._writers[name].entries()]
 
         # A source with several vaults gives the same warning in each.
         warnings = [warning for writer in self._writers.values() for warning in writer.warnings]
         self._warnings += dict.fromkeys(warnings)
 
         return tuple(sorted(entries, key=self._order_in_descriptor))
+
+    def _store(self, vaults: Collection[str], reads: _Reads, sources: Sequence[Source]) -> None:
+        """Store sources in all their vaults at once."""
+
+        def store_in(vault: str) -> None:
+            self._writers[vault].store(reads.in_vault(sources, vault))
+
+        with ThreadPoolExecutor(max_workers=len(vaults), thread_name_prefix="vault") as pool:
+            try:
+                list(pool.map(store_in, vaults))
+            except BaseException:
+                process.stop_all()  # otherwise, leaving the pool would wait until the other vaults are done
+                raise
 
     def _order_in_descriptor(self, entry: SourceEntry) -> tuple[str, int]:
         """Sort by name, and then in the order of the source's vaults: a restore prefers the first."""
@@ -390,6 +439,7 @@ class _NewPoint:
             warnings=tuple(shorten(warning) for warning in first_lines(self._warnings, _MAX_WARNINGS)),
             volumes=inventory.uncovered,
             applications=inventory.applications,
+            inventory_error=shorten(inventory.error),
             without_databases=inventory.without_databases,
             before_undo=before_undo,
             earlier=records_for_descriptor(vaults, self._cluster),

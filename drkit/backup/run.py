@@ -18,9 +18,11 @@ from pydantic import computed_field
 
 from drkit.backup.browse.inspect_points import PublicDescriptor, public_descriptor
 from drkit.backup.create_point import BackupOutcome, ManualBackup, create_point
+from drkit.backup.enroll_nodes import enroll_new_nodes
 from drkit.backup.new_sources import announce_new_sources
 from drkit.backup.recovery_key.publish import keep_published
 from drkit.backup.source_history import SourceEvent, backup_event, record_event
+from drkit.cluster.kube.expiry import check_expiry
 from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, SourceFailed
 from drkit.common.findings import Finding
@@ -110,7 +112,12 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     if request.final:
         confirm("--final disconnects all clients of the databases and leaves the databases read-only")
 
+    for expiry in check_expiry(site.config.cluster, SystemClock().now()):
+        reporter.warn(f"{expiry.message}: {expiry.hint}")
+
     discovery = start_discovery(site.config, wait_for_api=True)
+    if enroll_new_nodes(discovery, reporter):
+        discovery = start_discovery(site.config)
 
     # This precedes the point, which a new machine could not open with an outdated configuration.
     keep_published(site, reporter=None)
@@ -188,7 +195,7 @@ def _describe_cluster(discovery: DiscoveryCall, available: Iterable[Source], sco
     try:
         return run_isolated(StallTimer(discovery.config.stall_timeout), describe)
     except SourceFailed as error:
-        return InventoryReport(warnings=(f"cannot look for new volumes and databases: {error.message}",))
+        return InventoryReport(error=f"cannot look for new volumes and databases: {error.message}")
 
 
 @contextmanager

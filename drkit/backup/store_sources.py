@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
 from functools import partial
@@ -65,17 +65,18 @@ _log = logging.getLogger(__name__)
 
 
 class VaultWriter:
-    """The writer for one vault. Call ``store_all`` once; the attributes then describe the outcome.
+    """The writer for one vault. Pass each of its sources to ``store``; ``entries`` then describes the outcome.
 
     Call ``close`` after the point is sealed, because the writer also prepares the archive of the descriptor.
 
     Attributes:
         archives: the names of the archives stored so far, which an interrupted run removes.
         warnings: those of the stored sources, for the descriptor.
-        attempted: whether ``store_all`` was called. It is not called if the vault could not be prepared.
+        attempted: whether ``store`` was called. It is not called if the vault could not be prepared.
         vault_error: the error that made the vault unusable for this run.
         error_to_report: the error that failed all remaining sources. The run reports it once.
         ran_out_of_space: whether the next run has to remove unsealed archives, or Borg's checkpoints.
+        phase: the caller enters it around the calls of ``store``.
         transient: whether all errors so far were transient.
     """
 
@@ -104,8 +105,10 @@ class VaultWriter:
         self._sources = sources
         self._clock = clock
         self._reporter = reporter
-        self._phase = Phase(reporter, f"backing up to vault {vault.name}", len(sources))
-        self._opener = SourceOpener(sources, source_locks, clock, self._prepare, config)
+        self.phase = Phase(reporter, f"backing up to vault {vault.name}", len(sources))
+        self._create_opener = partial(
+            SourceOpener, source_locks=source_locks, clock=clock, prepare=self._prepare, config=config
+        )
 
         self._entries: dict[str, SourceEntry] = {}
         self._unstored: list[SmallSource] = []
@@ -140,15 +143,18 @@ class VaultWriter:
         """Discard prepared archives that were not used."""
         self.vault.drop_prepared()
 
-    def store_all(self) -> list[SourceEntry]:
-        """Store all sources and return an entry for each, stored or failed, unless ``_reason_to_omit`` applies."""
+    def store(self, sources: Sequence[Source]) -> None:
+        """Read the next sources, in the order that the writer was given. The small ones are stored with the last."""
         self.attempted = True
 
-        with self._phase, closing(self._opener):
-            for position in range(len(self._sources)):
-                self._back_up_with_retries(position)
+        with closing(self._create_opener(sources)) as opener:
+            for position, source in enumerate(sources):
+                if self.vault_error is not None:
+                    return
 
-                is_last = position == len(self._sources) - 1
+                self._back_up_with_retries(source, partial(self._back_up, source, opener, position))
+
+                is_last = source.name == self._sources[-1].name
                 if is_last and self._unstored and self.vault_error is None:
                     self._prepare_descriptor()
 
@@ -156,9 +162,8 @@ class VaultWriter:
                 if is_last or unstored_bytes >= SHARED_ARCHIVE_BYTES:
                     self._store_small_sources()
 
-                if self.vault_error is not None:
-                    break
-
+    def entries(self) -> list[SourceEntry]:
+        """Return an entry for each source, stored or failed, unless ``_reason_to_omit`` applies."""
         if self.vault_error is not None:
             self.close()
             for source in self._sources:
@@ -169,9 +174,8 @@ class VaultWriter:
 
     # One source
 
-    def _back_up_with_retries(self, position: int) -> None:
+    def _back_up_with_retries(self, source: Source, back_up: Callable[[Task], None]) -> None:
         """Store a large source, keep a small one for later, or record the failure."""
-        source = self._sources[position]
         label = self._label(source)
         started = self._clock.now()
 
@@ -179,8 +183,8 @@ class VaultWriter:
             self._reporter.note(f"{label}: {message}")
 
         try:
-            with self._phase.step(label, f"back up {label}") as task:
-                retry(partial(self._back_up, position, task), partial(self._backoff_for, source), report=note)
+            with self.phase.step(label, f"back up {label}") as task:
+                retry(partial(back_up, task), partial(self._backoff_for, source), report=note)
         except _SOURCE_ERRORS as error:
             self._give_up_source(source, error, started)
         except DrkitError as error:
@@ -196,18 +200,16 @@ class VaultWriter:
             return None
         return source_backoff(error, follows_failure=self._previous_has_failed)
 
-    def _back_up(self, position: int, task: Task) -> None:
-        source = self._sources[position]
-
+    def _back_up(self, source: Source, opener: SourceOpener, position: int, task: Task) -> None:
         # An earlier attempt may have left an archive under the name that this one needs.
         name = self._own_archive_name(source)
         if name in self._maybe_committed:
             self.vault.delete([name])
             self._maybe_committed.remove(name)
 
-        opened = self._opener.open(position)
+        opened = opener.open(position)
         if isinstance(opened, LargeSource):
-            self._entries[source.name] = self._store_large(position, opened, task)
+            self._entries[source.name] = self._store_large(opened, task, partial(opener.prefetch, position + 1))
         else:
             task.update(source.transfer.size if isinstance(source, TransferredSource) else len(opened.content))
             self._unstored.append(opened)
@@ -234,14 +236,14 @@ class VaultWriter:
         with suppress(DrkitError):  # sealing runs into the same error and reports it
             self.vault.prepare(archive_names.descriptor_name(self._cluster, self._point), file_name=DESCRIPTOR_FILE)
 
-    def _store_large(self, position: int, large: LargeSource, task: Task) -> SourceEntry:
+    def _store_large(self, large: LargeSource, task: Task, prefetch_next: Callable[[], None]) -> SourceEntry:
         source = large.source
         stream = large.stream
         name = self._own_archive_name(source)
 
         def progress(size: int) -> None:
             # The next source is opened only once data is flowing, so that it does not delay this one.
-            self._opener.prefetch(position + 1)
+            prefetch_next()
             task.update(size)
             stream.note_size(size)
 
@@ -274,7 +276,7 @@ class VaultWriter:
         sizes = [len(content) for content in files.values()]
         place = f"vault {self.vault.name}"
         try:
-            with self._phase.extra_step(f"storing small sources in {place}", f"the upload to {place}") as task:
+            with self.phase.extra_step(f"storing small sources in {place}", f"the upload to {place}") as task:
                 stored = retry(partial(self._store_files, files), source_backoff, report=self._reporter.note)
                 task.update(sum(sizes))
         except DrkitError as error:
@@ -365,7 +367,8 @@ class VaultWriter:
         """Report the warnings of a stored source, and return its entry without the archive's fields."""
         entry = self._new_entry(source, started, ended).replace(file=source.file_name, details=details)
 
-        warnings = list(kind_of(entry).warnings(entry))
+        kind = kind_of(entry)
+        warnings = [*kind.warnings(entry), *(f"{source.name}: {gap}" for gap in kind.gaps(entry).values())]
         for warning in map(shorten, first_lines(warnings, _MAX_WARNINGS)):
             self.warnings.append(warning)
             self._reporter.warn(warning)

@@ -2,14 +2,14 @@
 
 A linked source, such as a volume, is stored by its own node in a repository beside the vault. Each transfer ends with
 an ordinary source that takes its place in the rest of the backup: a ``TransferredSource``, whose content names the new
-archive, or an ``UnavailableSource``, which reports the error.
+archive, or an ``UnavailableSource``, which reports the error. ``moments.py`` has some of them read once more.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -43,7 +43,7 @@ def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporte
     """Transfer the linked sources during the block. A signal or an error in the block interrupts them."""
     linked = [source for source in sources if isinstance(source, LinkedSource)]
     phase = Phase(reporter, "backing up the volumes", sum(len(source.vaults) for source in linked))
-    transfers = Transfers(site, clock, reporter, phase)
+    transfers = Transfers(site, linked, clock, reporter)
 
     vaults = dict.fromkeys(vault for source in linked for vault in source.vaults)
     repository_names: dict[str, dict[str, str]] = {}
@@ -55,7 +55,7 @@ def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporte
         for source in linked:
             usable_vaults = [vault for vault in source.vaults if repository_names[vault]]
             repositories = {vault: repository_names[vault][source.name] for vault in usable_vaults}
-            transfers.futures.append(pool.submit(transfers.store, source, repositories))
+            transfers.futures.append(pool.submit(transfers.store, source, repositories, phase))
 
         yield transfers
 
@@ -63,11 +63,11 @@ def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporte
 class Transfers:
     """The running transfers of one backup. Each source has a thread, in which it waits for its turn."""
 
-    def __init__(self, site: Site, clock: Clock, reporter: Reporter, phase: Phase) -> None:
+    def __init__(self, site: Site, sources: Sequence[Source], clock: Clock, reporter: Reporter) -> None:
         self._site = site
+        self._sources = sources
         self._clock = clock
         self._reporter = reporter
-        self._phase = phase
 
         self._space = VaultSpace(site.config)
 
@@ -127,19 +127,66 @@ class Transfers:
                     self._reporter.note(f"vault {vault_name}: created the repository")
             return derive()
 
-    def store(self, source: Source, repositories: Mapping[str, str]) -> None:
+    def store(self, source: Source, repositories: Mapping[str, str], phase: Phase) -> None:
         """Transfer a source to its repositories, one after the other. ``repositories`` has their names by vault."""
         for vault, repository in repositories.items():
-            self._results[source.name, vault] = self._store_in(source, vault, repository)
+            self._results[source.name, vault] = self._store_in(source, vault, repository, phase)
 
-    def _store_in(self, source: Source, vault: str, repository: str) -> Source:
+    def running(self) -> set[str]:
+        """Return the names of the sources that have a transfer which has not ended."""
+        return {
+            source.name
+            for source in self._sources
+            if any((source.name, vault) not in self._results for vault in source.vaults)
+        }
+
+    def transferred(self, running: Collection[str]) -> dict[str, Transfer]:
+        """Return the result of each source that is stored in some vault, except for those in ``running``."""
+        return {
+            source.name: transfer
+            for source in self._sources
+            if source.name not in running
+            for transfer in self._transfers_of(source).values()
+        }
+
+    def catch_up(self, sources: Sequence[Source]) -> None:
+        """Transfer what has changed in sources that are ``transferred``. Those with rows go before the others."""
+        stored = {source.name: self._transfers_of(source) for source in sources}
+        with_rows = {name for name, transfers in stored.items() if any(item.has_rows for item in transfers.values())}
+        first = [source for source in sources if source.name in with_rows]
+        second = [source for source in sources if source.name not in with_rows]
+
+        def store_again(source: Source) -> None:
+            repositories = {vault: transfer.archive.repository for vault, transfer in stored[source.name].items()}
+            self.store(source, repositories, phase)
+
+        phase = Phase(self._reporter, "catching up with the volumes", sum(map(len, stored.values())))
+        with phase, process.thread_pool(max(1, len(sources)), "transfer") as pool:
+            for wave in (first, second):
+                list(pool.map(store_again, wave))
+
+    def fail(self, names: Collection[str], error: DrkitError) -> None:
+        """Let these sources fail wherever they are stored so far."""
+        for source in self._sources:
+            if source.name in names:
+                self._results |= {(source.name, vault): _failed(source, error) for vault in self._transfers_of(source)}
+
+    def _transfers_of(self, source: Source) -> dict[str, Transfer]:
+        """Return the successful transfers of a source, by vault."""
+        results = {vault: self._results.get((source.name, vault)) for vault in source.vaults}
+        return {vault: result.transfer for vault, result in results.items() if isinstance(result, TransferredSource)}
+
+    def _store_in(self, source: Source, vault: str, repository: str, phase: Phase) -> Source:
         started = self._clock.now()
         try:
-            with self._phase.step(_label(source, vault), f"send {source.name} to vault {vault}") as task:
+            with phase.step(_label(source, vault), f"send {source.name} to vault {vault}") as task:
                 transfer = self._transfer_with_retries(source, vault, repository, task)
                 task.update(transfer.size)
         except DrkitError as error:
             return _failed(source, error)
+
+        if earlier := self._transfers_of(source).get(vault):
+            transfer = earlier.continued_by(transfer)
 
         return TransferredSource(
             name=source.name,

@@ -293,12 +293,20 @@ class DsnDatabase(Model):
     """Identifies the database in recovery points, as ``database/NAME``."""
     dsn: Secret
     """The connection string, such as ``postgresql://USER:PASSWORD@HOST/DATABASE``."""
+    through_node: bool = False
+    """Connect through a k3s server, because only the cluster can reach the database. It rules out ``continuous``."""
     continuous: bool | None = None
     """Also archive its server's WAL, which needs the REPLICATION attribute. Default: no, and ``drkit init`` asks."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store the dump. Not used in a restore target."""
     restored_by: str = ""
     """The restore that filled the database at this address. ``drkit adopt`` sets it."""
+
+    @model_validator(mode="after")
+    def _require_direct_replication(self) -> Self:
+        if self.through_node and self.continuous:
+            raise ValueError("continuous needs a direct connection, but through_node is set")
+        return self
 
 
 def source_prefix(database: Database) -> str:

@@ -16,12 +16,12 @@ _EXCLUDE = r"^/?[^/.\x00][^\x00]*$|^/?\.[^/.\x00][^\x00]*$"
 
 
 class VolumeHooks(Model):
-    """Shell commands that run in a pod that mounts the claim, for an application that needs a quiet moment."""
+    """Shell commands that run once in a pod that mounts the volume, around the backup of its whole application."""
 
     before: str = ""
-    """Runs before the files are read. If it fails, the volume is not backed up."""
+    """Runs before the dumps and the last read of the files. If it fails, the volume is not backed up."""
     after: str = ""
-    """Runs afterwards, even if ``before`` or the backup fails, or drkit is killed."""
+    """Runs afterwards, even if ``before`` or the backup fails, or drkit is killed. Each restore runs it too."""
     container: str | None = None
     """The container to run them in. Default: the first one that mounts the claim."""
     timeout: Annotated[Seconds, Field(gt=0)] = 60.0
@@ -55,7 +55,7 @@ class VolumeSelector(Model):
     """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
     hooks: VolumeHooks | None = None
     stop: bool = False
-    """If the application keeps rewriting its files, freeze its pods while the last changes are read."""
+    """Freeze the application's pods while its dumps and the last changes of its files are read, for up to 300 s."""
     vaults: VaultNames | None = None
     """The vaults that each store the files. Default: the first of ``cluster.vaults``."""
 

@@ -1,7 +1,8 @@
-"""The steps of a restore into a cluster that belong to no kind of source: nodes, refill, gate and GitOps."""
+"""The steps of a restore into a cluster that belong to no kind of source: nodes, refill, gate, GitOps, hooks."""
 
 from __future__ import annotations
 
+from drkit.restore.after_hooks import plan_after_hooks
 from drkit.restore.gitops.plan import plan_for_rebuild, plan_for_running_cluster
 from drkit.restore.rebuild.node_plan import plan_nodes
 from drkit.restore.refill.steps import plan_refill
@@ -24,3 +25,5 @@ def plan_after_sources(draft: PlanDraft) -> None:
     else:
         plan_gate(draft)
         plan_for_running_cluster(draft)
+
+    plan_after_hooks(draft)

@@ -24,6 +24,7 @@ from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.mode import rebuilding_kinds
+from drkit.restore.one_moment import describe_mismatches
 from drkit.restore.open_backups import Backups, other_vault_warnings
 from drkit.restore.select_sources import Selection, SourceSelector
 from drkit.restore.step_order import order_steps
@@ -64,6 +65,8 @@ def build_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SU
     findings = [
         *selector.gaps,
         *PlanCode.WARNING.findings(*selection.warnings),
+        *selection.passed_over,
+        *PlanCode.WARNING.findings(*describe_mismatches(selector.backups, request, used)),
         *plan.findings,
         *PlanCode.WARNING.findings(*backups.warnings, *other_vault_warnings(backups.config, request, used)),
     ]

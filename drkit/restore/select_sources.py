@@ -8,12 +8,13 @@ at once.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.restore.mode import choose_mode, rebuilding_kinds
+from drkit.restore.one_moment import align_applications, with_aligned
 from drkit.restore.open_backups import Backups
 from drkit.restore.resolve_request import source_selectors
 from drkit.sources.kinds import KINDS, kind_of
@@ -42,6 +43,8 @@ class Selection:
     omitted: Sequence[SelectedSource] = ()
     """The last backups of the sources that are left out because they were removed."""
     warnings: tuple[str, ...]
+    passed_over: Sequence[Finding] = ()
+    """The newer backups that are not used, so that each application comes from one moment."""
 
 
 class SourceSelector:
@@ -95,14 +98,18 @@ class SourceSelector:
         if request.operation in {Operation.EXTRACT, Operation.TABLE}:  # these read nothing but what they name
             return Selection(requested=matches.chosen, available=matches.chosen, warnings=matches.warnings)
 
+        aligned, passed_over = align_applications(self.backups, request, matches)
+        matches = with_aligned(matches, aligned)
+
         kinds = {choice.source.kind for choice in matches.chosen if not self._would_break_isolation(choice)}
         mode = choose_mode(self.backups.config, request, kinds)
         return Selection(
             mode=mode,
             requested=_restorable_in(mode, matches.chosen),
-            available=self._with_dependencies(matches.chosen, mode),
+            available=self._with_dependencies(matches.chosen, mode, aligned),
             omitted=_restorable_in(mode, matches.omitted),
             warnings=matches.warnings,
+            passed_over=passed_over,
         )
 
     def _would_break_isolation(self, choice: SelectedSource) -> bool:
@@ -122,7 +129,9 @@ class SourceSelector:
         _log.info("not using mode %s: %s", restorer.rebuilds, reason)
         return True
 
-    def _with_dependencies(self, matches: Sequence[SelectedSource], mode: RestoreMode) -> Sequence[SelectedSource]:
+    def _with_dependencies(
+        self, matches: Sequence[SelectedSource], mode: RestoreMode, aligned: Mapping[str, SelectedSource]
+    ) -> Sequence[SelectedSource]:
         """Return ``Selection.available``.
 
         Steps in a cluster may read any source. In a rebuild, the sources that describe the cluster must agree, so
@@ -130,7 +139,7 @@ class SourceSelector:
         """
         requested = _restorable_in(mode, matches)
         needed_kinds = {name for choice in requested for name in kind_of(choice.source).restorer.needs_kinds}
-        everything = self._select_everything(needed_kinds)
+        everything = with_aligned(self._select_everything(needed_kinds), aligned)
 
         if mode.is_rebuild:
             cluster_kinds = [name for name, kind in KINDS.items() if kind.restorer.describes_cluster]

@@ -19,12 +19,12 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import format_size
-from drkit.config.copy_section import CopyConfig
+from drkit.config.copy_section import CopyConfig, is_at_hetzner
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.sections import Secret
 from drkit.service.status.deletable_backups import DELETABLE
-from drkit.service.status.storage_location import ONE_ACCOUNT
+from drkit.service.status.storage_location import ONE_ACCOUNT, UNCOPIED_VOLUMES
 from drkit.service.status.storage_risks import StorageRisks
 from drkit.setup.complete_config import store_secret
 from drkit.setup.dialog import Dialog
@@ -55,7 +55,7 @@ def offer_undeletable_copy(file: Path, environment: Mapping[str, str], dialog: D
 
     if url := environment.get(_URL_VARIABLE, "").strip():
         keys = {setting: environment.get(variable, "").strip() for setting, variable in _KEY_VARIABLES.items()}
-        yield from attempt("copies", _add_bucket(file, url, keys, risks, dialog))
+        yield from attempt("copies", _add_bucket(file, url, keys, dialog))
 
     config = load_config(file)
     has_remote_vault = any(vault.is_remote for vault in config.vaults.values())
@@ -74,7 +74,9 @@ def offer_undeletable_copy(file: Path, environment: Mapping[str, str], dialog: D
         present = risks.read()
 
     if not config.copies and present.keys() & {DELETABLE, ONE_ACCOUNT}:
-        yield from _ask_for_bucket(file, risks, dialog)
+        yield from _ask_for_bucket(file, dialog)
+    elif UNCOPIED_VOLUMES in present:
+        yield from attempt("copies", _add_volumes(file, dialog))
 
 
 # Snapshots
@@ -128,7 +130,7 @@ def _use_token(file: Path, token: str) -> Iterator[str]:
 # A bucket
 
 
-def _ask_for_bucket(file: Path, risks: StorageRisks, dialog: Dialog) -> Iterator[Finding]:
+def _ask_for_bucket(file: Path, dialog: Dialog) -> Iterator[Finding]:
     dialog.show(
         "An S3 bucket with Object Lock at another provider survives a theft of drkit's keys, and the loss of your"
         " Hetzner account. Its address looks like https://ENDPOINT/BUCKET."
@@ -137,7 +139,7 @@ def _ask_for_bucket(file: Path, risks: StorageRisks, dialog: Dialog) -> Iterator
     while url := dialog.ask(f"{_URL_VARIABLE} (empty to skip)", default=""):
         keys = {setting: dialog.ask_secret(f"{name} (not shown)").strip() for setting, name in _KEY_VARIABLES.items()}
 
-        (outcome,) = attempt("copies", _add_bucket(file, url, keys, risks, dialog))
+        (outcome,) = attempt("copies", _add_bucket(file, url, keys, dialog))
         if not outcome.is_failure:
             yield outcome
             return
@@ -145,7 +147,7 @@ def _ask_for_bucket(file: Path, risks: StorageRisks, dialog: Dialog) -> Iterator
         dialog.reject(outcome.message, outcome.hint)
 
 
-def _add_bucket(file: Path, url: str, keys: Mapping[str, str], risks: StorageRisks, dialog: Dialog) -> Iterator[str]:
+def _add_bucket(file: Path, url: str, keys: Mapping[str, str], dialog: Dialog) -> Iterator[str]:
     """Add a locked copy, or replace the access key of the one at this address. Yield what was done."""
     config = load_config(file)
     settings = _test_bucket(file, config, url, keys)
@@ -158,7 +160,7 @@ def _add_bucket(file: Path, url: str, keys: Mapping[str, str], risks: StorageRis
             raise ConfigurationError(message, "add this bucket under copies, with another name")
 
         name = _COPY_NAME
-        section = {"url": settings.url, "volumes": _should_copy_volumes(file, settings, risks, dialog)}
+        section = {"url": settings.url, "volumes": _should_copy_volumes(file, settings, dialog)}
 
     for setting, value in keys.items():
         file_name = f"{slug(config.cluster.name)}.{slug(name)}.{setting.replace('_', '-')}"
@@ -191,12 +193,19 @@ def _test_bucket(file: Path, config: Config, url: str, keys: Mapping[str, str]) 
     return settings
 
 
-def _should_copy_volumes(file: Path, settings: CopyConfig, risks: StorageRisks, dialog: Dialog) -> bool:
-    site = open_site(file)
+def _add_volumes(file: Path, dialog: Dialog) -> Iterator[str]:
+    """Offer to add the volumes to a copy that is outside the Hetzner account."""
+    outside = {name: copy for name, copy in load_config(file).copies.items() if not is_at_hetzner(copy.url)}
+    name = min(outside)
 
-    watches_snapshots = any(vault.storage_box.token for vault in site.config.vaults.values())
-    are_in_snapshots = watches_snapshots and DELETABLE not in risks.read()
-    if are_in_snapshots or not site.config.volume_vaults:
+    if _should_copy_volumes(file, outside[name].model_copy(update={"volumes": True}), dialog):
+        update_config(file, {("copies", name, "volumes"): True})
+        yield f"copy {name}: it has the volumes too from now on"
+
+
+def _should_copy_volumes(file: Path, settings: CopyConfig, dialog: Dialog) -> bool:
+    site = open_site(file)
+    if not site.config.volume_vaults:
         return False
 
     sources_by_point = sources_to_copy(site, site.read_catalog(), settings)

@@ -56,7 +56,8 @@ def offer_wal_archiving(file: Path, ask: Ask) -> Iterator[Finding]:
 def _find_undecided(discovery: DiscoveryCall) -> list[Database]:
     """Return the entries of the servers that are backed up. A server without an entry gets a default one."""
     config = discovery.config
-    entries: list[Database] = [entry for entry in config.databases if isinstance(entry, DsnDatabase)]
+    by_dsn = [entry for entry in config.databases if isinstance(entry, DsnDatabase)]
+    entries: list[Database] = [entry for entry in by_dsn if not entry.through_node]
 
     for source in discover_kind(Databases(), discovery):
         if isinstance(source, CnpgDatabaseSource):

@@ -26,7 +26,7 @@ from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.run import read_status
-from drkit.setup.chart.values import link_values, require_dead_mans_switch, require_read_credentials
+from drkit.setup.chart.values import require_dead_mans_switch, require_read_credentials
 from drkit.setup.checks.hetzner import check_token_scope
 from drkit.setup.complete_config import (
     Ask,
@@ -51,7 +51,16 @@ from drkit.vault.site import Site, open_site
 
 _log = logging.getLogger(__name__)
 
-_FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verification", "restore to ")
+_FIXED_BY_A_BACKUP = (
+    "points",
+    "source/",
+    "vault",
+    "volume/",
+    "outside/",
+    "inventory",
+    "deep-verification",
+    "restore to ",
+)
 """A verified backup can fix the failures in ``drkit status`` whose subject starts with one of these."""
 
 
@@ -68,9 +77,6 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from target_steps
     yield from add_node_key(file)
     yield from attempt("token", add_read_token(file, choices.read_token))
-
-    if load_config(file).kubernetes:
-        yield from attempt("chart", link_values(file, Path.cwd()))
 
     target_failed = any(step.is_failure for step in target_steps)
     if choices.token and not target_failed and file.with_name(TOKEN_FILE).exists():

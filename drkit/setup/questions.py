@@ -94,7 +94,7 @@ def require_same_database(name: str, config: Config) -> None:
 
     for entry in config.databases:
         if text and isinstance(entry, DsnDatabase) and entry.name == name:
-            configured = read_dsn(entry, "databases").display_name
+            configured = read_dsn(entry, config).display_name
             if parse_dsn(text, "database").display_name != configured:
                 hint = f"to add the one in ${_DSN_VARIABLE}, give it another name with --database"
                 raise UsageError(f"the database {name} is {configured} already", hint)

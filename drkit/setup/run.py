@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from drkit.cluster.nodes.owner_keys import offering_owner_keys
 from drkit.common import process
@@ -26,13 +27,15 @@ from drkit.service.status.run import read_status
 from drkit.setup import questions
 from drkit.setup.bind_cluster import bind_cluster
 from drkit.setup.chart.offer_downloads import offer_downloads
-from drkit.setup.chart.values import enable_chart
+from drkit.setup.chart.values import enable_chart, link_values
 from drkit.setup.complete_config import find_unused_location, relocate_vaults
 from drkit.setup.config_file import OTHER_SETUP_HINT
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import NO_TOKEN, PLACEHOLDER_VAULT_URL, TOKEN_VARIABLE, DiscoveredCluster, discover_cluster
 from drkit.setup.lock import lock_setup
+from drkit.setup.offer_outside_databases import offer_outside_databases
 from drkit.setup.offer_rehearsals import offer_rehearsals
+from drkit.setup.offer_skipping import offer_skipping
 from drkit.setup.offer_undeletable_copy import offer_undeletable_copy
 from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect
 from drkit.setup.recovery_key import ensure_recovery_key, list_login
@@ -97,6 +100,11 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         with offering_owner_keys(owner_key):
             choices = questions.read_secrets(request, dialog)
             steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
+
+        steps += _show_steps(dialog, offer_outside_databases(file, dialog))
+        steps += _show_steps(dialog, attempt("volumes", offer_skipping(file, dialog)))
+        if load_config(file).kubernetes:
+            steps += _show_steps(dialog, attempt("chart", link_values(file, Path.cwd())))
 
         _connect_or_ask_again(request, dialog)
 

@@ -26,10 +26,11 @@ from drkit.common.stall_timer import StallTimer
 from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES
 from drkit.sources.commands.kind import Commands
+from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.images.kind import Images
 from drkit.sources.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.sources.interfaces.continuous_archive import ContinuousArchive, ContinuousKind, ContinuousStatus
-from drkit.sources.interfaces.linked_source import LinkedKind
+from drkit.sources.interfaces.linked_source import LinkedKind, Pause
 from drkit.sources.interfaces.source import Details, Source, UnavailableSource
 from drkit.sources.interfaces.source_discovery import DiscoveryCall, InventoryReport
 from drkit.sources.interfaces.source_kind import SourceKind
@@ -38,6 +39,7 @@ from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
 from drkit.sources.volumes.kind import Volumes
 from drkit.vault.base import Vault
+from drkit.vault.points.applications import Application, is_among
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import ExpectedSources
 from drkit.vault.site import Site
@@ -90,6 +92,32 @@ def namespace_of(source: str) -> str:
 
     _kind, namespace, *_ = source.split("/")
     return namespace
+
+
+def group_by_application(
+    names: Iterable[str], with_files: Iterable[str], applications: Iterable[Application]
+) -> list[set[str]]:
+    """Return the groups of sources whose data must be from one moment: files, and the rows that refer to them.
+
+    A group has the data in one namespace, and what that application uses elsewhere. Applications that share a source
+    form one group.
+
+    Args:
+        with_files: those of ``names`` that have an application's files. A namespace without any has no group.
+    """
+    data = [name for name in names if content_of(name)]
+    items = {application.name: application.all_data for application in applications}
+
+    groups: list[set[str]] = []
+    for namespace in sorted(set(map(namespace_of, with_files))):
+        parts = [part for item in items.get(namespace, ()) if item.source for part in parts_of_dump(item.source)]
+        group = {name for name in data if namespace_of(name) == namespace or is_among(name, parts)}
+
+        overlapping = [other for other in groups if other & group]
+        groups = [other for other in groups if other not in overlapping]
+        groups.append(group.union(*overlapping))
+
+    return groups
 
 
 # Discovery and configuration
@@ -216,6 +244,11 @@ def read_continuous_status(site: Site, reporter: Reporter) -> tuple[ContinuousSt
 
 
 # Questions that a single kind answers
+
+
+def find_pauses(sources: Sequence[Source]) -> Sequence[Pause]:
+    """Return the pause of each application whose volumes, among these sources, have hooks or ``stop``."""
+    return Volumes().find_pauses(sources)
 
 
 def stop_writes(sources: Sequence[Source]) -> AbstractContextManager[None]:

@@ -101,6 +101,7 @@ class Recoverability(Value):
     volumes: tuple[UncoveredVolume, ...]
     applications: tuple[Application, ...] = ()
     """As the newest backup of the cluster has found them."""
+    inventory_error: str = ""
 
 
 def assess_recoverability(
@@ -130,6 +131,7 @@ def assess_recoverability(
         problem_codes={problem.message: problem.code for problem in problems if problem.code},
         volumes=descriptor.volumes if descriptor else (),
         applications=_with_outcomes(descriptor) if descriptor else (),
+        inventory_error=descriptor.inventory_error if descriptor else "",
     )
 
 

@@ -48,7 +48,8 @@ SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _IN_CLUSTER_HINT = "in-cluster requires a pod with a service account; otherwise set a kubeconfig path"
 
 UNAUTHORIZED_HINT = (
-    "the credentials in cluster.kubeconfig are not accepted: renew them with `drkit init --kubeconfig FILE`; "
+    "the credentials in cluster.kubeconfig are not accepted, and may have expired:"
+    " renew them with `drkit init --kubeconfig FILE`; "
     "in a pod, run helm upgrade to recreate the ServiceAccount"
 )
 _PLUGIN_SECONDS = 60.0

@@ -6,6 +6,7 @@ it. A ``RecordedNode`` and its ``MachineFacts`` are what a backup stores about i
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import os
@@ -15,6 +16,7 @@ import subprocess
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import attrgetter, itemgetter
+from pathlib import Path
 from typing import Any, Final
 
 from drkit.cluster.kube.api import KubeApi, Object, list_items
@@ -25,6 +27,7 @@ from drkit.cluster.views.nodes import INTERNAL_IP, NodeAddress, NodeView
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, NodeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
+from drkit.common.state import state_dir
 from drkit.config.sections import ClusterConfig, Server, SshConfig
 
 NODES = "/api/v1/nodes"
@@ -143,7 +146,17 @@ def ssh_address(cluster: ClusterConfig, machine: NodeView) -> str:
 
 def connect_machine(cluster: ClusterConfig, machine: NodeView) -> Node:
     """Return a connection to one of the cluster's machines. It logs in with ``cluster.ssh`` on first use."""
-    return connect_node(machine.name, ssh_address(cluster, machine), cluster.ssh)
+    ssh = cluster.ssh
+    if (own_file := enrolled_known_hosts(cluster, machine)).exists():
+        ssh = ssh.model_copy(update={"known_hosts": own_file})
+
+    return connect_node(machine.name, ssh_address(cluster, machine), ssh)
+
+
+def enrolled_known_hosts(cluster: ClusterConfig, machine: NodeView) -> Path:
+    """Return the file for the host keys that a new node has reported. No node can add a key for another one."""
+    node = hashlib.sha256(f"{cluster.name}/{machine.name}/{machine.uid}".encode()).hexdigest()
+    return state_dir() / "nodes" / f"{node[:32]}.known_hosts"
 
 
 def connect_node(name: str, address: str, ssh: SshConfig) -> Node:

@@ -2,7 +2,7 @@
 
 drkit logs in with a key of its own. A machine that the owner has just set up does not know that key. So ``init``,
 ``restore`` and ``adopt`` also offer the owner's keys, and ``init`` and ``adopt`` then install drkit's. No scheduled job
-does that: it would hide that another machine cannot log in.
+uses the owner's keys: that would hide that another machine cannot log in.
 """
 
 from __future__ import annotations

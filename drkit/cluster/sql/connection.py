@@ -19,14 +19,14 @@ import hmac
 import logging
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.sql.stored_settings import OVERRIDE_STORED_SETTINGS, UNKNOWN_MAJOR, startup_options
 from drkit.common import process
-from drkit.common.errors import ConfigurationError
+from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.redaction import register_secret
 from drkit.common.system_calls import memfd_create
 
@@ -105,6 +105,8 @@ class Dsn:
     """The ``application_name`` of drkit's sessions and of the client programs it starts."""
     trust_settings: bool = field(default=False, kw_only=True)
     """Whether sessions keep the database's settings. Only for temporary PostgreSQL servers that drkit has started."""
+    tunnel: Callable[[str, int], tuple[str, int]] | None = field(default=None, kw_only=True, compare=False)
+    """Returns the local end of a tunnel to a host and port, or raises ``DrkitError``. None connects directly."""
     _server: _KnownServer = field(default_factory=_KnownServer, kw_only=True, compare=False)
     """Shared with every ``Dsn`` that is derived from this one, as by ``with_database``."""
 
@@ -171,8 +173,19 @@ class Dsn:
     def for_programs(self) -> Dsn:
         """Return the parameters for a client program. They override stored settings if ``connect`` saw no pooler."""
         if self._server.is_direct and not self.trust_settings:
-            return self._with_startup_options()
-        return self
+            return self._with_startup_options()._through_tunnel()  # noqa: SLF001 - an instance of this class
+        return self._through_tunnel()
+
+    def _through_tunnel(self) -> Dsn:
+        """Return the parameters that lead into the tunnel. ``host`` stays, because TLS verifies that name."""
+        if self.tunnel is None:
+            return self
+
+        remote_host = self.parameters.get("hostaddr") or self.parameters.get("host", "localhost")
+        address, port = self.tunnel(remote_host, int(self.parameters.get("port", "5432")))
+
+        local_end = {} if address == remote_host else {"hostaddr": address, "port": str(port)}
+        return replace(self, parameters={**self.parameters, **local_end}, tunnel=None)
 
     def _with_startup_options(self) -> Dsn:
         options = f"{startup_options(self._server.major)} {self.parameters.get('options', '')}"
@@ -213,7 +226,12 @@ class Dsn:
 
         from drkit.cluster.sql.cancelable_connection import CancelableConnection  # noqa: PLC0415 - slow import
 
-        parameters: dict[str, Any] = {"connect_timeout": _CONNECT_SECONDS, **self.parameters}
+        try:
+            routed = self._through_tunnel()
+        except DrkitError as error:
+            raise psycopg.OperationalError(f"no tunnel through a node: {error.message}") from error
+
+        parameters: dict[str, Any] = {"connect_timeout": _CONNECT_SECONDS, **routed.parameters}
         if self.password is not None:
             parameters["password"] = self.password
         parameters["application_name"] = self.application

@@ -42,6 +42,7 @@ class NodeView(ObjectView):
 
     resource = api_resource("v1", "nodes", "Node", namespaced=False)
 
+    uid: str = at("metadata.uid", default="")
     resource_version: str | None = at("metadata.resourceVersion", default=None)
     cordoned: bool = at("spec.unschedulable", default=False)
     taints: Items[NodeTaint] = at("spec.taints", default=())

@@ -59,13 +59,10 @@ def decide_rehearsal(
     """
     latest = results[0] if results else None
     reason = _find_reason(latest, forecast.shape, now)
-    if not reason and latest and latest.outcome is Outcome.NOT_JUDGED:
-        message = "not rehearsing again: the last rehearsal could judge no application, and nothing has changed"
-        raise PreflightFailed(message, "extend rehearsal.allow, then run: drkit rehearse")
     if not reason:
         return DueDecision(reason="no rehearsal is due")
 
-    last_passed = next((record for record in results if record.outcome is Outcome.PASSED), None)
+    last_passed = next((record for record in results if record.outcome is not Outcome.FAILED), None)
     since = now - _INTERVAL
     if last_passed:
         since = max(since, last_passed.started)

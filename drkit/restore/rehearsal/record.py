@@ -13,8 +13,9 @@ from pathlib import Path
 
 from pydantic import computed_field
 
+from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.common import state, unreadable_records
-from drkit.common.errors import VerificationFailed
+from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask_document
 from drkit.common.state_files import StateFile
@@ -96,6 +97,16 @@ class JudgedApplication(Value):
         """The destinations without which it could not be judged."""
         return sorted({destination for check in self.checks for destination in check.needs})
 
+    @property
+    def risk(self) -> str:
+        """The name under which the user accepts its outcome; empty if that is no risk."""
+        if self.outcome is Outcome.FAILED:
+            return f"rehearsal/{self.name}/failed"
+
+        # The controllers of the provider need its API, which no rehearsal may reach.
+        is_risk = self.outcome is Outcome.NOT_JUDGED and self.name != SYSTEM
+        return f"rehearsal/{self.name}" if is_risk else ""
+
 
 class ClusterShape(Value):
     """What production looked like in the backup that was rehearsed."""
@@ -144,6 +155,8 @@ class RehearsalRecord(Value):
     verified: tuple[str, ...] = ()
     """The sources that were restored, and showed no difference from the backup."""
     applications: tuple[JudgedApplication, ...] = ()
+    accepted: tuple[str, ...] = ()
+    """The risks that the user has accepted. They are those of today, and not those of the day of the rehearsal."""
     dependencies: dict[str, tuple[str, ...]] = {}
     """The destinations that each application has tried to reach."""
     not_tested: tuple[str, ...] = ()
@@ -158,22 +171,18 @@ class RehearsalRecord(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def outcome(self) -> Outcome:
-        """A rehearsal passes if nothing has failed, unless it could judge none of the main applications."""
+        """That of the worst application which the user has not accepted."""
         if self.ended is None:
             return Outcome.UNFINISHED
-        if self.error or self.named(Outcome.FAILED):
+        if self.error:
             return Outcome.FAILED
 
-        main_outcomes = {application.outcome for application in self._main_applications()}
-        return Outcome.NOT_JUDGED if main_outcomes == {Outcome.NOT_JUDGED} else Outcome.PASSED
+        outcomes = [application.outcome for application in self.applications if self.is_unsettled(application)]
+        return max(outcomes, key=list(Outcome).index, default=Outcome.PASSED)
 
-    def _main_applications(self) -> list[JudgedApplication]:
-        """Return what the cluster is for. That its monitoring has come back says little if its only shop has not."""
-        own = [application for application in self.applications if application.name != SYSTEM]
-        public = [application for application in own if Aspect.NAMES in {check.aspect for check in application.checks}]
-        with_data = [application for application in own if application.name in self.shape.applications]
-
-        return public or with_data or own
+    def is_unsettled(self, application: JudgedApplication) -> bool:
+        """Return whether an application is a risk that the user has not accepted."""
+        return bool(application.risk) and application.risk not in self.accepted
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -192,12 +201,14 @@ class RehearsalRecord(Value):
     def exit_code(self) -> int:
         if self.error:
             return self.error.exit_code
-        if self.outcome is not Outcome.PASSED:
+        if self.outcome in {Outcome.FAILED, Outcome.UNFINISHED}:
             return VerificationFailed.exit_code
 
         codes = [drill.exit_code for drill in self.drills]
         if self.leftover:
             codes.insert(0, self.leftover.exit_code)
+        if self.outcome is Outcome.NOT_JUDGED:
+            codes.append(SourceFailed.exit_code)
         return next(filter(None, codes), 0)
 
     @computed_field  # type: ignore[prop-decorator]
@@ -243,12 +254,14 @@ def read_rehearsals(cluster: str) -> list[RehearsalRecord]:
     directory = _directory(cluster)
     lost = {path for path in unreadable_records.list_lost() if path.parent == directory}
 
+    accepted = tuple(accepted_risks(cluster).read())
+
     records = []
     for path in sorted({*directory.glob("*.json"), *lost}, reverse=True):
         record = StateFile[RehearsalRecord | None](path, RehearsalRecord, default=None).read()
         if record is None:
             break
-        records.append(record)
+        records.append(record.replace(accepted=accepted))
 
     return records
 

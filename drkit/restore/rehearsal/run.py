@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from drkit.availability.drill.target_cluster import DrillCluster
+from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.cluster import k3s
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.clock import SystemClock
@@ -115,6 +116,7 @@ class _Rehearsal:
             target=request.restore.target,
             started=SystemClock().now(),
             is_proof=request.is_proof,
+            accepted=tuple(accepted_risks(site.config.cluster.name).read()),
         )
 
     def run(self) -> None:

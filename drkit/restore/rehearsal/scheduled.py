@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp
-from drkit.common.errors import ConfigurationError, Interrupted, RestoreFailed
+from drkit.common.errors import ConfigurationError, Interrupted, RestoreFailed, SourceFailed
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import format_duration
@@ -104,7 +104,11 @@ def _decide_and_rehearse(
         record = rehearse(open_site(site.file), request, reporter)  # the RTO counts from the opening
 
     summary = f"{record.summary}; {record.leftover.message}" if record.leftover else record.summary
-    return ScheduledResult(summary=summary, exit_code=record.exit_code)
+
+    # The job has done what it can. The status has a risk for each application that was not judged.
+    return ScheduledResult(
+        summary=summary, exit_code=0 if record.exit_code == SourceFailed.exit_code else record.exit_code
+    )
 
 
 def _find_obstacle(config: Config, target: str, now: datetime, reporter: Reporter) -> str:

@@ -380,7 +380,7 @@ class _LiveStorage:
 
         if not volume.stored_on:  # a hostPath in a claim's directory is backed up with that claim
             for path, mount in application_mounts(self._storage):
-                if mount.node == node and mount.workload.namespace != volume.ref.namespace:
+                if mount.is_writable and mount.node == node and mount.workload.namespace != volume.ref.namespace:
                     others[path] = f"namespace {mount.workload.namespace}"
 
         root = PurePosixPath(volume.path)
@@ -408,7 +408,7 @@ class _LiveStorage:
         """Yield each directory of a node that a pod can write to, as a ``hostPath`` or through a claim."""
         for path, mount in application_mounts(self._storage):
             may_start_there = not mount.node and mount.workload_kind == "CronJob"
-            if mount.node == node or may_start_there:
+            if mount.is_writable and (mount.node == node or may_start_there):
                 yield path, mount
 
         for ref, mounts in self._storage.mounts_by_claim.items():

@@ -1,6 +1,7 @@
 """Risks that the user has decided to live with: ``drkit accept risk/NAME``.
 
-Only a risk that follows from a choice can be accepted, such as a vault in the nodes' own account. A failure cannot.
+Only a risk that may follow from a choice can be accepted, such as a vault in the nodes' own account, data in no
+backup, or an application that does not work in a rehearsal. A failed backup cannot.
 An accepted risk becomes a note, and is named beside the verdict for as long as it exists.
 """
 
@@ -11,6 +12,7 @@ from datetime import datetime
 
 from drkit.backup.recovery_key.risk_record import accepted_risks
 from drkit.common.findings import Finding, Severity
+from drkit.service.monitor.job_events import REHEARSAL
 from drkit.service.status.model import ACCEPTABLE, ACCEPTED, NO_REHEARSAL, NOT_REHEARSED
 
 RISK = "risk"
@@ -18,9 +20,9 @@ RISK = "risk"
 
 def risk_name(finding: Finding) -> str:
     """Return the name under which a finding is accepted, without ``risk/``; empty if it cannot be accepted."""
-    if finding.code == NOT_REHEARSED:
+    if finding.code == NOT_REHEARSED and finding.subject == REHEARSAL:
         return NO_REHEARSAL
-    return finding.subject if finding.code in {ACCEPTABLE, ACCEPTED} else ""
+    return finding.subject if finding.code in {ACCEPTABLE, ACCEPTED, NOT_REHEARSED} else ""
 
 
 def with_acceptance(findings: Iterable[Finding], accepted: Mapping[str, datetime]) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""The applications in the status: the rows that show them, and the findings about data that is not protected."""
+"""The applications in the status: the rows that show them, and the notes about databases without a dump."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.service.status.facts import StatusFacts
-from drkit.service.status.findings import note, risk
+from drkit.service.status.findings import note
 from drkit.vault.points.applications import Application, DataItem, Protection
 
 APPLICATION_COLUMNS = ("application", "data", "backup")
@@ -38,19 +38,10 @@ def _describe_protection(item: DataItem) -> str:
 
 
 def check_applications(facts: StatusFacts) -> Iterator[Finding]:
-    """Yield a risk for each volume that cannot be backed up, and a note for each database that cannot be dumped.
+    """Yield a note for each database that cannot be dumped.
 
     Such a database becomes a risk through its volume, if its files were copied while it was writing them.
     """
-    for volume in facts.status.volumes:
-        claim = Ref(volume.namespace, volume.claim)
-        message = f"the volume {volume} is not backed up: {volume.reason}"
-        hint = f"drkit init --skip-volume {claim}  # if it needs no backup"
-        if volume.has_lost_its_claim:
-            hint = f"drkit undo volumes/{claim}  # or, if it needs no backup: drkit init --skip-volume {claim}"
-
-        yield risk(f"volume/{claim}", message, hint)
-
     for application in facts.status.applications:
         for item in application.data:
             if item.protection is Protection.NO_DUMP:

@@ -16,6 +16,7 @@ from drkit.restore.rehearsal.record import Outcome
 from drkit.service.status.accepted_risks import with_acceptance
 from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies
+from drkit.service.status.coverage import check_coverage, list_all_data
 from drkit.service.status.drills import check_drills
 from drkit.service.status.facts import Answer, RestoreFacts, StatusFacts
 from drkit.service.status.findings import topic_of
@@ -48,7 +49,6 @@ from drkit.service.status.sources import (
 from drkit.service.status.space import check_space
 from drkit.service.status.storage_location import check_onsite_vaults
 from drkit.service.status.targets import check_targets
-from drkit.service.status.torn_volumes import check_torn_volumes
 from drkit.service.status.vaults import check_storage_boxes, check_vaults
 from drkit.service.status.verification import (
     check_unread_archives,
@@ -69,7 +69,7 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
     findings = _rank(with_acceptance(_check_subjects(facts, judgeable), facts.accepted_risks))
 
     status = ClusterStatus(
-        **dict(facts.status, sources=sources),
+        **dict(facts.status, sources=sources, applications=list_all_data(facts)),
         verdict=_verdict(findings),
         reasons=_reasons(findings),
         findings=findings,
@@ -121,7 +121,7 @@ def _is_restorable(facts: StatusFacts, findings: Sequence[Finding]) -> Restorabl
 
 def add_local_facts(
     status: ClusterStatus,
-    unstored_key: Iterable[Finding],
+    findings_here: Iterable[Finding],
     restores: Sequence[RestoreFacts],
     unreadable_records: Iterable[Path] = (),
 ) -> ClusterStatus:
@@ -130,10 +130,10 @@ def add_local_facts(
     A local finding replaces the cluster's findings with the same subject.
 
     Args:
-        unstored_key: the finding about a recovery key that is still on this machine, if it is.
+        findings_here: those about the files on this machine, such as a recovery key that is still on it.
         restores: the verified restores of everything that this machine has run.
     """
-    local_findings = list(unstored_key)
+    local_findings = list(findings_here)
     local_findings += check_records(unreadable_records)
     local_subjects = {finding.subject for finding in local_findings}
     remote_findings = [finding for finding in status.findings if finding.subject not in local_subjects]
@@ -155,15 +155,16 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_sources(sources, facts.status.applications)
     yield from check_volume_repositories(facts)
     yield from check_points(facts)
+    yield from check_coverage(facts)
     yield from check_applications(facts)
-    yield from check_torn_volumes(facts)
     yield from check_verification(facts, sources)
     yield from check_wal_archiving(facts)
     yield from check_targets(facts.targets)
-    yield from check_rehearsals(facts.rehearsals, facts.now)
+    yield from check_rehearsals(facts.rehearsals, facts.now, facts.status.applications)
 
     yield from check_records(facts.unreadable_records)
     yield from check_jobs(facts)
+    yield from facts.expiring
     yield from check_drills(facts.drills)
     yield from check_restores(facts.restores)
 

@@ -282,6 +282,8 @@ class StatusFacts:
     """Each loss that the user has not accepted, after the id of the point that reports it."""
     continuous: tuple[ContinuousStatus, ...] = ()
     """The WAL archives."""
+    gaps: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """The ``Details.gaps`` of the newest backup of each source."""
 
     storages: tuple[StorageFacts, ...] = ()
     vault_error: DrkitError | None = None
@@ -302,8 +304,6 @@ class StatusFacts:
     """The sources and WAL archives that this machine has read, but could not restore."""
     restore_skipped: frozenset[str] = frozenset()
     """The sources under ``verify.skip_restore``."""
-    torn_volumes: Mapping[str, str] = field(default_factory=dict)
-    """What is doubtful about each volume whose newest backup was copied while running."""
     verification_failures: Mapping[str, str] = field(default_factory=dict)
     """The message of each failed verification on this machine that has not passed since, by its subject."""
     deep_verify_interval: float | None = None
@@ -334,6 +334,8 @@ class StatusFacts:
     """None if the scheduler was not checked."""
     deliveries: tuple[Finding, ...] = ()
     """Why a failure might not reach the user."""
+    expiring: tuple[Finding, ...] = ()
+    """The credentials that will soon stop working."""
     unreadable_records: tuple[Path, ...] = ()
 
     vault_keys: tuple[Finding, ...] = ()

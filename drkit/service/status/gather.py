@@ -10,6 +10,7 @@ from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.source_history import read_backup_history
 from drkit.backup.verify.known_problems import failed_trials, known_problems
 from drkit.backup.verify.recoverability import assess_recoverability, backup_interval
+from drkit.cluster.kube.expiry import check_expiry
 from drkit.cluster.kube.kubeconfig import official_client
 from drkit.common import process
 from drkit.common.clock import Clock
@@ -21,6 +22,7 @@ from drkit.config.model import Config
 from drkit.restore.listing import list_running_restores
 from drkit.service.schedule import job_records
 from drkit.service.status.copies import read_copy_facts
+from drkit.service.status.coverage import read_gaps
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.facts import StatusFacts
@@ -31,7 +33,6 @@ from drkit.service.status.restores import read_full_restores, read_restores, rea
 from drkit.service.status.space import read_storage_facts
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
 from drkit.service.status.targets import read_target_findings
-from drkit.service.status.torn_volumes import read_torn_volumes
 from drkit.service.status.vault_keys import read_key_findings
 from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
 from drkit.service.status.verification import configured_deep_interval
@@ -101,6 +102,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         history=read_backup_history(cluster, catalog.points, source_names, now),
         shrinkage=tuple(unaccepted_losses(catalog.points)),
         continuous=continuous.result(),
+        gaps=read_gaps(site, catalog, backups),
         # Where it is stored.
         vaults=vaults,
         storages=read_storage_facts(config, listings.failed, now),
@@ -114,7 +116,6 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         # Whether it was tested.
         failed_trials=trials,
         restore_skipped=restore_skipped,
-        torn_volumes=read_torn_volumes(site, catalog, backups),
         verification_failures={subject: problem.message for subject, problem in known_problems(cluster).read().items()},
         deep_verify_interval=configured_deep_interval(config),
         drills=read_drill_facts(cluster),
@@ -132,6 +133,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=None if config.is_remote_control else job_records.read_scheduler_facts(config),
         deliveries=tuple(deliveries),
+        expiring=tuple(check_expiry(config.cluster, now)),
         vault_keys=tuple(read_key_findings(site, reachable, now)),
         accepted_risks=accepted_risks(cluster).read(),
         # This comes last, because reading the other facts adds to it.

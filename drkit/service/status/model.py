@@ -180,8 +180,3 @@ class ClusterStatus(Recoverability):
     def is_rehearsed(self) -> bool:
         """Whether a "safe" rests on a rehearsal."""
         return self.rehearsal is not None and NO_REHEARSAL not in self.accepted_risks
-
-    @property
-    def not_judged(self) -> list[str]:
-        """The applications that "safe" does not cover, because they could not work in the isolated rehearsal."""
-        return self.rehearsal.named(Outcome.NOT_JUDGED) if self.rehearsal else []

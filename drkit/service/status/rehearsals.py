@@ -1,14 +1,14 @@
 """Rehearsals in the status: whether the cluster has come back in the last 35 days, and which sources that verified.
 
-A missing rehearsal is no risk, because the user may have declined the cost. One that has failed is a risk, and so is
-one that is scheduled and overdue.
+A missing rehearsal is no risk, because the user may have declined the cost. One that is scheduled and overdue is a
+risk. So is each application that has not passed, until the user accepts that by its name.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from drkit.backup.source_history import BackupHistory, DayMark
 from drkit.common.findings import Finding
@@ -19,11 +19,14 @@ from drkit.restore.rehearsal.record import JudgedApplication, Outcome, Rehearsal
 from drkit.service.monitor.job_events import REHEARSAL
 from drkit.service.status.facts import JobFacts, RehearsalFacts, RestoreFacts, StatusFacts
 from drkit.service.status.findings import note, risk
-from drkit.service.status.model import NOT_REHEARSED, OVERDUE
+from drkit.service.status.model import ACCEPTABLE, NOT_REHEARSED, OVERDUE
 from drkit.sources.kinds import find_kind
+from drkit.vault.points.applications import Application
 
 _REHEARSE = "drkit rehearse"
 _MAX_DESTINATIONS = 3
+_END_OF_JOB = timedelta(hours=1)
+"""A job that ends this soon after a rehearsal is the one that has run it."""
 
 
 def read_rehearsal_facts(config: Config, now: datetime) -> RehearsalFacts:
@@ -39,7 +42,9 @@ def read_rehearsal_facts(config: Config, now: datetime) -> RehearsalFacts:
     )
 
 
-def check_rehearsals(rehearsals: RehearsalFacts, now: datetime) -> Iterator[Finding]:
+def check_rehearsals(
+    rehearsals: RehearsalFacts, now: datetime, applications: Iterable[Application]
+) -> Iterator[Finding]:
     """Yield a risk, or a note with the code ``NOT_REHEARSED``, unless the newest rehearsal is recent and has passed."""
     if not rehearsals.required:
         return
@@ -62,9 +67,16 @@ def check_rehearsals(rehearsals: RehearsalFacts, now: datetime) -> Iterator[Find
         yield risk(REHEARSAL, f"the last {latest.summary}", f"{_REHEARSE}  # once that is fixed")
     elif not is_recent(latest, now):
         yield risk(REHEARSAL, too_old, _REHEARSE, code=OVERDUE)
-    elif latest.outcome is Outcome.NOT_JUDGED:
-        message = "the last rehearsal could judge no application"
-        yield risk(REHEARSAL, message, _REHEARSE) if rehearsals.scheduled else _not_rehearsed(rehearsals, message)
+    elif not latest.is_real:
+        yield from _check_new_applications(latest, applications)
+
+
+def _check_new_applications(record: RehearsalRecord, applications: Iterable[Application]) -> Iterator[Finding]:
+    """Yield a note for each application that is younger than the rehearsal. It rules out "safe", and is no alarm."""
+    for application in applications:
+        if application.name not in record.shape.applications:
+            message = f"{application.name} was in no rehearsal yet"
+            yield note(f"{REHEARSAL}/{application.name}", message, _REHEARSE).replace(code=NOT_REHEARSED)
 
 
 def _not_rehearsed(rehearsals: RehearsalFacts, message: str) -> Finding:
@@ -78,28 +90,30 @@ def _not_rehearsed(rehearsals: RehearsalFacts, message: str) -> Finding:
 
 def _check_applications(record: RehearsalRecord) -> Iterator[Finding]:
     for application in record.applications:
-        subject = f"{REHEARSAL}/{application.name}"
-
         if application.outcome is Outcome.FAILED:
             message = f"{application.name} did not come back in the last rehearsal: {application.reason}"
-            yield risk(subject, message, f"drkit backup && {_REHEARSE}  # once that is fixed")
+            yield risk(application.risk, message, f"drkit backup && {_REHEARSE}  # once that is fixed", code=ACCEPTABLE)
         elif application.outcome is Outcome.NOT_JUDGED:
-            yield _not_judged(subject, application)
+            yield _not_judged(application)
 
 
-def _not_judged(subject: str, application: JudgedApplication) -> Finding:
+def _not_judged(application: JudgedApplication) -> Finding:
     reason = application.reason
     if application.needs:
         reason = f"it needs {join_truncated(application.needs, _MAX_DESTINATIONS)}"
+    message = f"{application.name} was not judged in the last rehearsal: {reason}"
 
     # The hint does not suggest rehearsal.allow: only the user knows whether a destination is harmless.
-    return note(subject, f"{application.name} was not judged in the last rehearsal: {reason}", "drkit runbook rehearse")
+    hint = "drkit runbook rehearse"
+    if not application.risk:
+        return note(f"{REHEARSAL}/{application.name}", message, hint)
+    return risk(application.risk, message, f"{hint}  # or: drkit accept risk/{application.risk}", code=ACCEPTABLE)
 
 
 def measured_rebuilds(rehearsals: RehearsalFacts) -> Iterator[RestoreFacts]:
     """Yield the rehearsals that have measured the RTO, newest first. One that has failed has measured nothing."""
     for record in rehearsals.results:
-        if record.outcome is Outcome.PASSED and record.rto_seconds is not None:
+        if record.outcome is not Outcome.FAILED and record.rto_seconds is not None:
             yield RestoreFacts(
                 target=record.target,
                 restore=record.restore,
@@ -141,10 +155,17 @@ def _mark_day(mark: DayMark, *, is_only_read: bool, was_rebuilt: bool) -> DayMar
 
 
 def without_repaired_failure(jobs: Iterable[JobFacts], rehearsals: RehearsalFacts) -> Iterator[JobFacts]:
-    """Yield the jobs. A failed rehearsal job no longer counts as failing once the user's own rehearsal has passed."""
+    """Yield the jobs. A failed rehearsal job no longer counts once a later one has passed, or the user accepts it."""
     latest = rehearsals.latest
-    passed_at = latest.ended if latest and latest.outcome is Outcome.PASSED else None
 
     for job in jobs:
-        is_repaired = job.kind == REHEARSAL and passed_at and job.ended and job.ended < passed_at
+        is_repaired = job.kind == REHEARSAL and latest is not None and _repairs(latest, job)
         yield replace(job, failing=False) if is_repaired else job
+
+
+def _repairs(record: RehearsalRecord, job: JobFacts) -> bool:
+    if record.outcome is Outcome.FAILED or record.ended is None or job.ended is None:
+        return False
+
+    has_only_accepted_failures = bool(record.named(Outcome.FAILED)) and job.ended - record.ended < _END_OF_JOB
+    return job.ended < record.ended or has_only_accepted_failures

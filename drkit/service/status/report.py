@@ -48,8 +48,6 @@ class StatusTable(NamedTuple):
 def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterator[str]:
     """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
     headline = f"{status.cluster}: {status.verdict.upper()}"
-    if status.not_judged:
-        headline += f" (not judged: {join_truncated(status.not_judged, _MAX_PER_KIND)})"
     if status.accepted_risks:
         headline += f" (accepted: {join_truncated(status.accepted_risks, _MAX_PER_KIND)})"
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from drkit.backup.recovery_key.check import check_stored
 from drkit.backup.recovery_key.publish import keep_published
 from drkit.backup.recovery_key.risk_record import accepted_risks
+from drkit.cluster.kube.expiry import check_expiry
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
@@ -58,7 +59,8 @@ def read_status(site: Site, reporter: Reporter) -> StatusResult:
             delivery_problems = [risk("chart", message, error.hint)]
         else:
             restores = read_full_restores(config)
-            status = add_local_facts(remote_status, check_stored(site), restores, list_unreadable_records())
+            findings_here = [*check_stored(site), *check_expiry(config.cluster, clock.now())]
+            status = add_local_facts(remote_status, findings_here, restores, list_unreadable_records())
             return StatusResult(status, vault_error=None)
     else:
         delivery_problems = list(assess_deliveries(config, clock.now()))

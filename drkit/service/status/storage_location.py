@@ -19,13 +19,14 @@ from drkit.common.text_format import join_truncated
 from drkit.config.copy_section import is_at_hetzner
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
-from drkit.service.status.findings import note, risk
+from drkit.service.status.findings import risk
 from drkit.service.status.model import ACCEPTABLE
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
 
 ONSITE = "onsite"
 ONE_ACCOUNT = "one-account"
+UNCOPIED_VOLUMES = f"{ONE_ACCOUNT}/volumes"
 
 _NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "fuse.glusterfs", "fuse.sshfs"})
 _OCTAL_ESCAPE = re.compile(r"\\(?P<code>[0-7]{3})")  # the mount table writes a space as \040
@@ -127,6 +128,6 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
 
     message = f"the nodes and every backup of {join_truncated(exposed, _MAX_NAMED_SOURCES)} are in one Hetzner account"
     if copies_outside:  # only volumes are exposed, which are copied only on request because of their cost
-        yield note(ONE_ACCOUNT, message, "drkit runbook account-lost")
+        yield risk(UNCOPIED_VOLUMES, message, "drkit init  # offers to copy the volumes too", code=ACCEPTABLE)
     else:
         yield risk(ONE_ACCOUNT, message, "drkit init  # offers a locked bucket", code=ACCEPTABLE)

@@ -20,6 +20,7 @@ from drkit.service.status.findings import note, risk
 from drkit.service.status.model import ACCEPTABLE, OVERDUE, AssessedSource, LastVerification
 from drkit.service.status.rehearsals import rebuilt_sources
 from drkit.sources.interfaces.trial_restore import READ_NOT_RESTORED
+from drkit.sources.volumes.details import TORN
 from drkit.vault.points.descriptor import RESTORED
 
 _DEEP_SUBJECT = "deep-verification"
@@ -68,7 +69,8 @@ def check_verification(facts: StatusFacts, sources: Iterable[AssessedSource]) ->
         return
 
     only_read = _find_only_read(facts)
-    covered_elsewhere = {*facts.torn_volumes, *rebuilt_sources(facts)}
+    torn_volumes = {source for source, gaps in facts.gaps.items() if TORN in gaps}
+    covered_elsewhere = {*torn_volumes, *rebuilt_sources(facts)}
     yield from (finding for name, finding in only_read.items() if name not in covered_elsewhere)
 
     other_sources = [source for source in sources if source.source not in only_read]

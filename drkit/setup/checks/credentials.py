@@ -15,8 +15,10 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.backup.recovery_key.key import record_file
+from drkit.cluster.kube.expiry import check_expiry
 from drkit.common import process
 from drkit.common.check_runner import CheckSpec, passed, warning
+from drkit.common.clock import SystemClock
 from drkit.common.findings import Finding
 from drkit.config import secrets
 from drkit.config.model import Config
@@ -39,7 +41,10 @@ class _SensitiveFiles(NamedTuple):
 
 def local_credential_checks(config: Config, file: Path | None) -> list[CheckSpec]:
     """Return the checks for a configuration that was read from ``file``."""
+    expiring = check_expiry(config.cluster, SystemClock().now())
+
     return [
+        *(CheckSpec("expiry", partial(warning, finding.message, finding.hint), warn_only=True) for finding in expiring),
         CheckSpec("shared credentials", partial(_check_shared, config), warn_only=True),
         CheckSpec("file permissions", partial(_check_files, config, file), warn_only=True),
     ]

@@ -236,7 +236,7 @@ class WorkloadPod:
                 _finish(running)
 
     def describe(self) -> CommandDetails:
-        """Return what a restore needs to know about the container, and warnings about what its dump leaves out."""
+        """Return what a restore needs to know about the container, and what its dump leaves out."""
         details = CommandDetails(
             entry=self.entry.model_dump(exclude_defaults=True, exclude={"vaults"}),
             image=self.container["image"],
@@ -252,13 +252,12 @@ class WorkloadPod:
         if version := _SERVER_VERSION.match(" ".join(report.texts("server"))):
             details = details.replace(server=version["program"], series=version["series"])
 
-        warnings = [f"{self.entry.source}: {text}" for text in report.texts("warning")]
         return details.replace(
             server_arguments=report.texts("argument"),
             datasets=report.names("dataset"),
             incomplete_datasets=report.names("incomplete"),
             lists_all_datasets=report.ends_with("no further datasets"),
-            warnings=warnings,
+            gaps={_gap_name(text): text for text in report.texts("warning")},
         )
 
     def list_datasets(self) -> CommandDetails:
@@ -501,3 +500,9 @@ def _finish(running: PodProcess) -> None:
     except PodProgramFailed as error:
         error.replace_message(f"{error.summary}\n{public_command_output(error.output)}".rstrip())
         raise
+
+
+def _gap_name(text: str) -> str:
+    """Return a name such as ``the-events-are-left-out``, from the part of a text before its reason."""
+    subject = re.split(r"[:;,]", text, maxsplit=1)[0]
+    return "-".join(re.findall(r"[\w.]+", subject))

@@ -191,7 +191,7 @@ class _ImageCollector:
             saved=self._saved,
             not_saved=self._not_saved,
             always_pulled=[name for name, use in self._uses.items() if use.is_always_pulled and name in self._saved],
-            warnings=[f"the image {name} is not saved: {reason}" for name, reason in self._not_saved.items()],
+            gaps={name: f"the image {name} is not saved: {reason}" for name, reason in self._not_saved.items()},
         ).document()
 
     def _save_pinned_images(self) -> None:

@@ -7,9 +7,9 @@ content is only a small record that names the new archive. That record links the
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -19,7 +19,7 @@ from drkit.common.progress import Task
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Value
 from drkit.config.model import Config
-from drkit.sources.interfaces.source import SourceStream
+from drkit.sources.interfaces.source import AfterHook, SourceStream
 from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
@@ -58,12 +58,40 @@ class Transfer:
         size: the bytes in the source.
         added: the bytes that were new to the repository.
         details: the source's ``Details``, as a document.
+        has_rows: whether it has a database that no dump covers. Its rows may refer to the files of another source.
     """
 
     archive: LinkedArchive
     size: int
     added: int
     details: dict[str, Any]
+    has_rows: bool = False
+
+    def continued_by(self, later: Transfer) -> Transfer:
+        """Return the result of a further transfer of the same source, with this one's growth and warnings too."""
+        warnings = dict.fromkeys((*self.details.get("warnings", ()), *later.details.get("warnings", ())))
+        return replace(later, added=self.added + later.added, details={**later.details, "warnings": list(warnings)})
+
+
+class Pause(Protocol):
+    """What the owner of an application has set up to keep it still while a backup reads it."""
+
+    @property
+    def sources(self) -> Collection[str]:
+        """The names of the linked sources that need the pause."""
+        ...
+
+    def hold(self, warn: Callable[[str], None]) -> AbstractContextManager[Sequence[AfterHook]]:
+        """Pause the application, but not its database servers. Yield what a restore has to run.
+
+        Raises:
+            DrkitError: the pause could not begin or end.
+        """
+        ...
+
+    def hold_servers(self, warn: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Pause the database servers too, once they are dumped."""
+        ...
 
 
 class LinkedSource(ABC):

@@ -8,8 +8,18 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol, Self, runtime_checkable
 
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.common.values import Value, to_document
+from drkit.common.values import Ref, Value, to_document
 from drkit.vault.points.descriptor import SourceEntry
+
+
+class AfterHook(Value):
+    """A command that ends what a hook had switched on while a source was read, such as a maintenance mode."""
+
+    workload: Ref
+    """The namespace and ``KIND/NAME``."""
+    container: str
+    command: str
+    timeout: float
 
 
 class Details(Value):
@@ -24,6 +34,12 @@ class Details(Value):
     warnings: list[str] = []
     unreadable: dict[str, str] = {}
     """The items that are missing from a partial source, with the reasons."""
+    gaps: dict[str, str] = {}
+    """What a complete source does not cover, and why. The key is a short name by which the user accepts that."""
+    after_hooks: list[AfterHook] = []
+    """The commands that a restore of the source has to run. They may have secrets."""
+    has_only_dumped: bool = False
+    """Whether it has nothing but the files of databases that are dumped, and so is only their fallback."""
 
     @classmethod
     def of(cls, entry: SourceEntry) -> Self:
@@ -41,7 +57,7 @@ class Details(Value):
     def public_part(cls, document: Mapping[str, Any]) -> dict[str, Any]:
         """Return the fields of a document that may be shown outside the vault: the common ones, and ``shown``."""
         public: dict[str, Any] = {}
-        for path in ("warnings", "unreadable", *cls.shown):
+        for path in ("warnings", "unreadable", "gaps", *cls.shown):
             field, _, key = path.partition(".")
             if field not in document:
                 continue

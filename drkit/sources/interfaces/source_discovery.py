@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
@@ -15,6 +15,9 @@ from drkit.common.retries import RESTART_SECONDS, outage, retry, while_unreachab
 from drkit.config.model import Config
 from drkit.vault.points.applications import Application
 from drkit.vault.points.descriptor import UncoveredVolume
+
+if TYPE_CHECKING:
+    from drkit.cluster.views.nodes import NodeView
 
 T = TypeVar("T")
 
@@ -27,6 +30,8 @@ class InventoryReport:
     uncovered: tuple[UncoveredVolume, ...] = ()
     without_databases: bool = False
     warnings: tuple[str, ...] = ()
+    error: str = ""
+    """Why there may be more data than this."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +42,8 @@ class DiscoveryCall:
     api: KubeClient | None = None
     """None if no kubeconfig is configured."""
     nodes: tuple[Node, ...] = ()
+    machines: tuple[NodeView, ...] = field(default=(), kw_only=True)
+    """What the API and the configuration say about each of ``nodes``."""
     servers: tuple[Node, ...] = ()
     """The nodes of the control plane."""
     etcd_machines: tuple[Node, ...] = ()
@@ -96,4 +103,4 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
         for machine in inventory.etcd_machines(cluster)
     )
 
-    return DiscoveryCall(config, api=api, nodes=nodes, servers=servers, etcd_machines=etcd_machines)
+    return DiscoveryCall(config, api=api, nodes=nodes, machines=machines, servers=servers, etcd_machines=etcd_machines)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 from drkit.cluster.kube import fields
 from drkit.cluster.sql.connection import Dsn
@@ -27,11 +28,12 @@ from drkit.vault.points.descriptor import UncoveredVolume
 _MAX_LISTED = 50
 """Of one namespace's public names, and of its data elsewhere. Its owner must not fill the descriptor."""
 
+_Item = TypeVar("_Item", bound=DataItem)
+
 
 def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> InventoryReport:
     """Return the applications, and what is not protected. Raise ``SourceFailed`` if the inventory cannot be taken."""
     inventory = current_inventory(call)
-    warnings = list(_find_mistakes(call.config, inventory))
 
     servers = list(_database_servers(call.config, inventory))
     connection_strings = _connection_strings(call.config)
@@ -40,6 +42,7 @@ def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> Inventory
     names: Mapping[str, Sequence[str]] = {}
     external: Mapping[str, Sequence[DataItem]] = {}
     used: dict[str, list[UsedDatabase]] = {}
+    problem = ""
     try:
         api = call.require_api("finding applications")
         names = hosts_by_namespace(read_routes(api))
@@ -48,7 +51,7 @@ def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> Inventory
         external = find_external_data(settings, inventory.storage, covered_hosts)
         used = find_used_databases(settings, inventory, servers, connection_strings, sources)
     except SourceFailed as error:
-        warnings.append(f"cannot list the public names, and the data outside each namespace: {error.message}")
+        problem = f"cannot list the public names, and the data outside each namespace: {error.message}"
 
     if chart := call.config.kubernetes:  # its pods have the connection strings only to back the databases up
         used.pop(chart.namespace, None)
@@ -63,8 +66,8 @@ def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> Inventory
         Application(
             name=namespace,
             public_names=tuple(names.get(namespace, ())[:_MAX_LISTED]),
-            data=(*items[namespace], *external.get(namespace, ())[:_MAX_LISTED]),
-            uses=tuple(used.get(namespace, ())[:_MAX_LISTED]),
+            data=(*items[namespace], *_limit(external.get(namespace, ()))),
+            uses=tuple(_limit(used.get(namespace, ()))),
         )
         for namespace in sorted({*items, *names, *external, *used})
     )
@@ -76,8 +79,19 @@ def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> Inventory
         applications=applications,
         uncovered=tuple(sorted(_find_uncovered(call.config, inventory))),
         without_databases=not (has_postgres or has_connection_string),
-        warnings=tuple(warnings),
+        warnings=tuple(_find_mistakes(call.config, inventory)),
+        error=problem,
     )
+
+
+def _limit(items: Sequence[_Item]) -> list[_Item]:
+    """Return the first items. One more stands for those of the others that are not covered."""
+    listed = list(items[:_MAX_LISTED])
+
+    if uncovered := [item for item in items[_MAX_LISTED:] if item.protection is Protection.NOT_COVERED]:
+        listed.append(uncovered[0].replace(name=f"{uncovered[0].name}-and-{len(uncovered) - 1}-more"))
+
+    return listed
 
 
 def _database_servers(config: Config, inventory: Inventory) -> Iterator[tuple[str, DataItem]]:
@@ -162,6 +176,6 @@ def _connection_strings(config: Config) -> dict[str, Dsn]:
     for entry in config.databases:
         if isinstance(entry, DsnDatabase):
             with suppress(ConfigurationError):  # the database's own backup reports that
-                by_source[f"database/{entry.name}"] = read_dsn(entry, "databases")
+                by_source[f"database/{entry.name}"] = read_dsn(entry, config)
 
     return by_source

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.errors import SourceFailed
+from drkit.common.values import Ref
 from drkit.sources.commands.source import CommandSource
 from drkit.sources.interfaces.source import Source, UnavailableSource
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
@@ -47,6 +48,10 @@ def claim_sources(call: DiscoveryCall) -> list[ClaimSource]:
     inventory = current_inventory(call)
     nodes = {node.name: node for node in call.nodes}
 
+    known = known_databases(call)
+    servers = [Ref.parse(entry.workload) for entry in known.postgres]
+    servers += [Ref.parse(entry.workload) for entry in known.commands]
+
     return [
         ClaimSource(
             volume.ref,
@@ -57,7 +62,9 @@ def claim_sources(call: DiscoveryCall) -> list[ClaimSource]:
             exclude=volume.options.exclude,
             hooks=volume.options.hooks,
             dumps=inventory.dumps_in(volume.ref),
+            hooks_from=volume.options.hooks_from,
             stop=volume.options.stop,
+            servers=[server for server in servers if server.namespace == volume.ref.namespace],
             may_fill_vault=volume.options.is_named,
         )
         for volume in inventory.volumes

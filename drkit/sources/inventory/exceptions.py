@@ -69,6 +69,8 @@ class VolumeOptions:
     vaults: Sequence[str] = ()
     exclude: Sequence[str] = ()
     hooks: VolumeHooks | None = None
+    hooks_from: Ref | None = None
+    """The workload whose annotations have the hooks."""
     stop: bool = False
     warnings: Sequence[str] = ()
 
@@ -91,12 +93,15 @@ def find_options(config: Config, owners: VolumeOwners) -> VolumeOptions:
     vaults = [vault for entry in entries for vault in entry.vaults or ()]
     patterns = [*(pattern for entry in entries for pattern in entry.exclude), *_annotated_patterns(owners)]
 
+    hooks, hooks_from = _find_hooks(entries, owners.mounts)
+
     return VolumeOptions(
         is_named=is_named,
         is_requested=is_named or bool(own_mode),
         vaults=tuple(dict.fromkeys(vaults or config.default_data_vaults)),
         exclude=tuple(dict.fromkeys(filter(is_exclude_pattern, patterns))),
-        hooks=_find_hooks(entries, owners.mounts),
+        hooks=hooks,
+        hooks_from=hooks_from,
         stop=mode == _STOP or any(entry.stop for entry in entries),
         warnings=tuple(dict.fromkeys(_find_mistakes(owners))),
     )
@@ -147,19 +152,22 @@ def _annotated_patterns(owners: VolumeOwners) -> list[str]:
     return list(dict.fromkeys(patterns))[:_MAX_PATTERNS]
 
 
-def _find_hooks(entries: Sequence[VolumeSelector], mounts: Sequence[Mount]) -> VolumeHooks | None:
-    """Return the first hooks. Only a workload can have them: the right to edit a claim is no right to run commands."""
+def _find_hooks(entries: Sequence[VolumeSelector], mounts: Sequence[Mount]) -> tuple[VolumeHooks | None, Ref | None]:
+    """Return the first hooks, and their workload if annotations have them.
+
+    Only a workload can have them: the right to edit a claim is no right to run commands.
+    """
     for entry in entries:
         if entry.hooks:
-            return entry.hooks
+            return entry.hooks, None
 
     for mount in mounts:
         before = mount.annotations.get(_BEFORE_ANNOTATION, "")
         after = mount.annotations.get(_AFTER_ANNOTATION, "")
         if before or after:
-            return VolumeHooks(before=before, after=after, container=mount.container)
+            return VolumeHooks(before=before, after=after, container=mount.container), mount.workload
 
-    return None
+    return None, None
 
 
 def _find_mistakes(owners: VolumeOwners) -> Iterator[str]:

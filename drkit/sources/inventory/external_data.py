@@ -1,6 +1,6 @@
 """Name the data that applications keep outside the cluster: buckets, managed databases and shared file systems.
 
-No backup covers it, and the user should know. It is found in the pods' volumes and environment variables. An address
+No backup covers it, so it is a risk. It is found in the pods' volumes and environment variables. An address
 in a configuration file is not found. A variable may come from a Secret, so only a host or a bucket is ever shown.
 """
 
@@ -11,17 +11,21 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from functools import cached_property
+from typing import NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
+from drkit.cluster.views.base import api_resource
 from drkit.cluster.views.data import ConfigMapView, SecretView
 from drkit.cluster.views.network import ServiceView
-from drkit.cluster.workloads.cluster_pods import ClusterPods
+from drkit.cluster.workloads.cluster_pods import ClusterPods, expected_pods
 from drkit.cluster.workloads.pod_specs import list_containers
 from drkit.common.text_format import printable, shorten
 from drkit.common.values import Ref
 from drkit.sources.inventory.storage import ClusterStorage
 from drkit.vault.points.applications import DataItem, Protection
+
+POSTGRES = "PostgreSQL"
 
 _MAX_NAME_LENGTH = 256
 _MAX_VALUE_LENGTH = 2000
@@ -32,6 +36,8 @@ _DATABASE_URL = re.compile(
     rf"(?:jdbc:)?(?:postgres(?:ql)?|mysql|mariadb|mongodb|rediss?|sqlserver|libsql)(?:\+\w+)?://"
     rf"(?:.*@)?{_HOST}(?:[:/?;,][^@]*)?"
 )
+_POSTGRES_SCHEME = re.compile(r"(?:jdbc:)?postgres(?:ql)?(?:\+\w+)?://")
+_REFERENCE = re.compile(r"\$\((?P<name>[^()]{1,256})\)")
 _URL_PARAMETERS = re.compile(r"[?;][\w.-]+=.*", re.DOTALL)
 """They may have a password with an @, whose end would be taken for the host."""
 _DATABASE_HOST = re.compile(rf"{_HOST}(?::\d+)?")
@@ -41,6 +47,9 @@ _BUCKET_URL = re.compile(rf"(?:s3|gs)://{_BUCKET_NAME}(?:/[^@]*)?")
 _BUCKET_VARIABLE = re.compile(r".*(?<!BIT)BUCKET(?:_?NAME)?")  # TOKEN_BITBUCKET has a secret
 _ENDPOINT_VARIABLE = re.compile(r".*(?:S3|AWS|MINIO|STORAGE|BUCKET).*(?:ENDPOINT|ENDPOINT_URL|HOST)")
 _ENDPOINT = re.compile(rf"(?:https?://)?{_HOST}(?:[:/][^@]*)?")
+
+_ENDPOINT_SLICES = api_resource("discovery.k8s.io/v1", "endpointslices", "EndpointSlice")
+_SERVICE_LABEL = "kubernetes.io/service-name"
 
 _NETWORK_VOLUMES = {"nfs": "server", "iscsi": "targetPortal", "cephfs": "path", "glusterfs": "path", "rbd": "image"}
 """The types that a pod can mount without a claim, each with the field that says where the data is."""
@@ -58,16 +67,19 @@ def find_external_data(
 
     for mount in storage.mounts:
         for volume_type, field in _NETWORK_VOLUMES.items():
-            if volume_type in mount.volume and mount.is_writable:
+            if volume_type in mount.volume:
                 found[mount.workload.namespace].add((volume_type, fields.text(mount.volume, volume_type, field)))
 
-    for pod in storage.pods:
+    for pod in _all_pods(storage):
         namespace = fields.namespace(pod)
         for container in list_containers(pod):
             variables = settings.variables(namespace, container)
 
             hosts = (settings.outside_host(namespace, host) for host in _database_hosts(variables))
-            found[namespace].update(("database", host) for host in hosts if host and host not in covered_hosts)
+            postgres_hosts = {url.host for url in _postgres_urls(settings, namespace, variables)}
+            for host in filter(None, hosts):
+                if host not in covered_hosts:
+                    found[namespace].add((POSTGRES if host in postgres_hosts else "database", host))
 
             # A bucket of a storage server in the cluster is in that server's volume.
             if all(settings.outside_host(namespace, host) for host in _endpoint_hosts(variables)):
@@ -78,7 +90,44 @@ def find_external_data(
 
 def _describe(data_type: str, name: str) -> DataItem:
     shown = printable(shorten(name, _MAX_NAME_LENGTH))
-    return DataItem(type=data_type, name=shown, protection=Protection.NOT_COVERED, reason="it is outside the cluster")
+    hint = "drkit init" if data_type == POSTGRES else ""  # it offers to back the database up
+
+    return DataItem(
+        type=data_type, name=shown, protection=Protection.NOT_COVERED, reason="it is outside the cluster", hint=hint
+    )
+
+
+class OutsidePostgres(NamedTuple):
+    """A database outside the cluster. ``url`` is as a workload has it, with its password, and is not to be trusted."""
+
+    namespace: str
+    host: str
+    url: str
+
+
+def find_outside_postgres(settings: PodSettings, storage: ClusterStorage) -> list[OutsidePostgres]:
+    """Return each distinct URL of PostgreSQL that leads outside the cluster, or raise ``SourceFailed``."""
+    found: dict[OutsidePostgres, None] = {}
+    for pod in _all_pods(storage):
+        namespace = fields.namespace(pod)
+        for container in list_containers(pod):
+            found |= dict.fromkeys(_postgres_urls(settings, namespace, settings.variables(namespace, container)))
+
+    return list(found)
+
+
+def _all_pods(storage: ClusterStorage) -> list[Object]:
+    """Return the pods, and those that a CronJob or a workload without replicas would have."""
+    return [*storage.pods, *(pod for workload in storage.workloads.values() for pod in expected_pods(workload))]
+
+
+def _postgres_urls(settings: PodSettings, namespace: str, variables: Mapping[str, str]) -> Iterator[OutsidePostgres]:
+    for value in variables.values():
+        scheme = _POSTGRES_SCHEME.match(value)
+        address = _DATABASE_URL.fullmatch(_URL_PARAMETERS.sub("", value))
+
+        if scheme and address and (host := settings.outside_host(namespace, address["host"])):
+            yield OutsidePostgres(namespace, host, f"postgresql://{value[scheme.end() :]}")
 
 
 def _database_hosts(variables: Mapping[str, str]) -> Iterator[str]:
@@ -117,7 +166,8 @@ class PodSettings:
             variables |= self._secret(namespace, fields.text(source, "secretRef", "name"))
 
         for variable in fields.items(container, "env"):
-            variables[fields.text(variable, "name")] = self._value(namespace, variable)
+            value = self._value(namespace, variable)
+            variables[fields.text(variable, "name")] = _expand(value, variables) if "value" in variable else value
 
         # The time of the patterns grows with the square of the length.
         return {
@@ -131,8 +181,8 @@ class PodSettings:
         name, *domain = host.lower().removesuffix(".").split(".")
         is_service = not domain or "svc" in domain or domain[-1] in self._namespaces
         if is_service:
-            service = self._services.get(Ref(domain[0] if domain else namespace, name), {})
-            return fields.text(service, "spec", "externalName")
+            ref = Ref(domain[0] if domain else namespace, name)
+            return self._outside_target(ref)
 
         try:
             address = ipaddress.ip_address(host)
@@ -141,6 +191,25 @@ class PodSettings:
 
         is_cluster_ip = any(fields.text(service, "spec", "clusterIP") == host for service in self._services.values())
         return "" if address.is_loopback or address.is_unspecified or is_cluster_ip else host
+
+    def _outside_target(self, ref: Ref) -> str:
+        """Return the host outside the cluster for which a Service stands: by its name, or by endpoints set by hand."""
+        spec = fields.mapping(self._services.get(ref), "spec")
+        if not spec or spec.get("selector"):
+            return ""
+
+        if external_name := fields.text(spec, "externalName"):
+            is_in_cluster = "svc" in external_name.split(".")
+            return "" if is_in_cluster else external_name
+
+        for endpoint_slice in self.cluster.objects(_ENDPOINT_SLICES):
+            service = Ref(fields.namespace(endpoint_slice), fields.labels(endpoint_slice).get(_SERVICE_LABEL, ""))
+            for endpoint in fields.items(endpoint_slice, "endpoints") if service == ref else ():
+                is_pod = "targetRef" in endpoint  # an operator such as Patroni sets the endpoints of its pods
+                if not is_pod and endpoint.get("addresses"):
+                    return str(endpoint["addresses"][0])
+
+        return ""
 
     def _value(self, namespace: str, variable: Object) -> str:
         if reference := fields.mapping(variable, "valueFrom", "secretKeyRef"):
@@ -170,6 +239,16 @@ class PodSettings:
     @cached_property
     def _services(self) -> dict[Ref, Object]:
         return _by_ref(self.cluster.objects(ServiceView.resource))
+
+
+def _expand(value: str, earlier: Mapping[str, str]) -> str:
+    """Replace each ``$(NAME)`` with an earlier variable, as the kubelet does. What is too long to be used stays."""
+
+    def replacement(reference: re.Match[str]) -> str:
+        text = earlier.get(reference["name"], reference[0])
+        return text if len(text) <= _MAX_VALUE_LENGTH else reference[0]
+
+    return _REFERENCE.sub(replacement, value) if len(value) <= _MAX_VALUE_LENGTH else value
 
 
 def _by_ref(objects: list[Object]) -> dict[Ref, Object]:

@@ -1,6 +1,7 @@
 """Find the directories in which pods keep data on their nodes without a claim: volumes of the type ``hostPath``.
 
-A writable ``hostPath`` is an application's data unless it is shown to be something else:
+A ``hostPath`` is an application's data even if its pods only read it, because the user may upload files over SSH.
+The exceptions are:
 
 - a part of the node's system, which a new node has by itself;
 - a socket, a device, or a directory in memory. The node reports that.
@@ -43,6 +44,7 @@ _DATA_DIRECTORIES = frozenset(
     map(PurePosixPath, ("/run/media", "/var/lib/docker/volumes", "/var/lib/rancher/k3s/storage"))
 )
 """They are inside the system's directories, but what is below them is data."""
+_PACKAGE_DIRECTORIES = frozenset(map(PurePosixPath, ("/etc", "/usr")))
 _LOG_DIRECTORY = PurePosixPath("/var/log")
 _POD_SECURITY_LABEL = "pod-security.kubernetes.io/enforce"
 _LEVELS_WITHOUT_HOST_PATHS = frozenset({"baseline", "restricted"})
@@ -84,6 +86,12 @@ class HostData:
     mounts: Sequence[Mount]
     """The mounts of this path, or of a part of it, in that namespace."""
 
+    @property
+    def may_be_installed(self) -> bool:
+        """Whether it is only read, in a place that packages fill. A restore must not overwrite the files of those."""
+        is_written = any(mount.is_writable for mount in self.mounts)
+        return not is_written and _is_within(PurePosixPath(self.directory.path), _PACKAGE_DIRECTORIES)
+
 
 def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[HostData]:
     """Return the data of each namespace, after one command on each node. Two namespaces may share a path."""
@@ -94,6 +102,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
 
     types_by_node = _read_types(nodes.values(), paths)
     node_agents = _find_node_agents(storage)
+    system_readers = _find_system_readers(storage)
     storage_servers = _find_storage_servers(storage)
 
     found = []
@@ -102,6 +111,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
         is_on_every_node = any(mount.workload_kind == "DaemonSet" for mount in mounts)
         has_driver_mounts = any(_propagates_mounts(mount) and mount.host_path == path for mount in mounts)
         has_driver_state = all(mount.workload in storage_servers for mount in mounts)
+        agents = node_agents if any(mount.is_writable for mount in mounts) else system_readers
 
         for node, path_type in sorted(types.items()):
             name = _source_name(path, node if is_on_every_node or len(types) > 1 else "")
@@ -111,7 +121,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
                     ref=Ref(namespace, name),
                     directory=directory,
                     is_file=path_type is PathType.FILE,
-                    is_of_node_agent=all(mount.workload in node_agents for mount in mounts),
+                    is_of_node_agent=all(mount.workload in agents for mount in mounts),
                     is_of_storage_driver=has_driver_mounts or has_driver_state,
                     mounts=mounts,
                 )
@@ -121,10 +131,10 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
 
 
 def application_mounts(storage: ClusterStorage) -> Iterator[tuple[PurePosixPath, Mount]]:
-    """Yield the writable mounts whose objects do not show that they are something else than data."""
+    """Yield the mounts whose objects do not show that they are something else than data."""
     for mount in storage.mounts:
         is_special = fields.text(mount.volume, "hostPath", "type") in _SPECIAL_TYPES
-        is_data = mount.is_writable and not is_special and not _is_forbidden(mount, storage)
+        is_data = not is_special and not _is_forbidden(mount, storage)
         if mount.host_path and is_data and not _is_system(mount.host_path):
             yield mount.host_path, mount
 
@@ -160,6 +170,15 @@ def _find_node_agents(storage: ClusterStorage) -> set[Ref]:
             agents.add(mount.workload)
 
     return agents
+
+
+def _find_system_readers(storage: ClusterStorage) -> set[Ref]:
+    """Return the DaemonSets that look at the node's system. What else they only read is not theirs."""
+    return {
+        mount.workload
+        for mount in storage.mounts
+        if mount.workload_kind == "DaemonSet" and mount.host_path and _is_system(mount.host_path)
+    }
 
 
 def _is_system(path: PurePosixPath) -> bool:

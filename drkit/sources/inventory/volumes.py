@@ -137,6 +137,9 @@ def _describe_host_data(config: Config, storage: ClusterStorage, data: HostData)
         item = item.replace(protection=Protection.SKIPPED, reason="it is the state of an agent of the node")
     elif data.is_file:
         item = item.replace(protection=Protection.NOT_COVERED, reason="it is a single file; mount its directory")
+    elif data.may_be_installed and not options.is_requested:
+        reason = "it may belong to the node's system; if it is data, name it under volumes"
+        item = item.replace(protection=Protection.NOT_COVERED, reason=reason)
     else:
         item = item.replace(source=f"volumes/{data.ref}")
 
@@ -147,21 +150,39 @@ def _share_directories(volumes: Sequence[FoundVolume]) -> list[FoundVolume]:
     """Back up a directory that several namespaces use only once. None of them may leave out files of the others."""
     backed_up = [volume for volume in volumes if volume.is_backed_up]
 
+    owners = {volume.ref: _find_owner(volume, backed_up) for volume in backed_up}
+
     shared = []
     for volume in volumes:
-        same = [other.ref for other in backed_up if _place(other) == _place(volume)]
-        is_seen_by_others = len(same) > 1 or any(_path_inside(other, *_place(volume)) for other in backed_up)
-
         if not volume.is_backed_up:
             shared.append(volume)
-        elif volume.ref != min(same):
-            shared.append(replace(volume, item=volume.item.replace(source=f"volumes/{min(same)}")))
+            continue
+
+        owner = owners[volume.ref]
+        has_other_users = list(owners.values()).count(volume.ref) > 1
+        is_seen_by_others = has_other_users or any(_path_inside(other, *_place(volume)) for other in backed_up)
+
+        if owner != volume.ref:
+            shared.append(replace(volume, item=volume.item.replace(source=f"volumes/{owner}")))
         elif is_seen_by_others and not volume.options.is_named:
             shared.append(replace(volume, options=replace(volume.options, exclude=())))
         else:
             shared.append(volume)
 
     return shared
+
+
+def _find_owner(volume: FoundVolume, backed_up: Sequence[FoundVolume]) -> Ref:
+    """Return the ``hostPath`` whose backup has this one's files: the nearest that is written, or else the outermost."""
+    around = [other for other in backed_up if _place(other) == _place(volume) or _path_inside(other, *_place(volume))]
+
+    def depth(other: FoundVolume) -> int:
+        _node, path = _place(other)
+        return len(path.parts)
+
+    if written := [other for other in around if any(mount.is_writable for mount in other.mounts)]:
+        return min(written, key=lambda other: (-depth(other), other.ref)).ref
+    return min(around, key=lambda other: (depth(other), other.ref)).ref
 
 
 def _without_inner_sources(

@@ -248,14 +248,15 @@ def topology_details(topology: ClusterTopology) -> TopologyDetails:
         counts[f"hetzner {collection}"] = len(resources)
 
     pools = recorded_pools(topology)
-    warnings = [
-        f"topology: {name} could not be inspected: {reason}"
+    gaps = {
+        name: f"{name} could not be inspected: {reason}"
         for name, reason in topology["missing"].items()
         if not node_pools.is_autoscaled(name, pools)
-    ]
-    warnings += [f"topology: public names may be missing: {problem}" for problem in recorded_traffic(topology).problems]
+    }
+    if problems := recorded_traffic(topology).problems:
+        gaps["public-names"] = f"public names may be missing: {'; '.join(problems)}"
 
-    return TopologyDetails(counts=counts, warnings=warnings)
+    return TopologyDetails(counts=counts, gaps=gaps)
 
 
 def count_stored_resources(vault: Vault, source: SourceEntry) -> dict[str, int]:

@@ -108,8 +108,8 @@ class ServerFilesSource:
             details = ServerFilesDetails(node=self.node.name, files=listing, **tailscale_details)
 
             if paths := config.not_archived():
-                warnings = [referenced_files.missing_file_warning(self.node.name, path) for path in paths]
-                details = details.replace(not_archived=paths, warnings=warnings)
+                gaps = {path.lstrip("/"): referenced_files.missing_file_warning(self.node.name, path) for path in paths}
+                details = details.replace(not_archived=paths, gaps=gaps)
 
             return details.document()
 

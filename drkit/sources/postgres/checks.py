@@ -45,7 +45,7 @@ def database_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_database(config: Config, database: DsnDatabase) -> Finding:
-    dsn = read_dsn(database, "databases")
+    dsn = read_dsn(database, config)
     try:
         with dsn.connect() as connection:
             major, minor = divmod(connection.info.server_version, 10000)

@@ -229,7 +229,7 @@ class CnpgGlobalsSource:
             dump = access.globals()
 
         details = GlobalsDetails(
-            passwords=dump.passwords, digest=roles.script_digest(dump.sql), warnings=dump.describe_gaps(self.name)
+            passwords=dump.passwords, digest=roles.script_digest(dump.sql), gaps=dump.describe_gaps()
         )
         with MemoryStream(dump.sql, details.document()) as stream:
             yield stream

@@ -11,11 +11,13 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from threading import Event
 from typing import Any
 
+from drkit.cluster.nodes.tunnels import open_tunnel
 from drkit.cluster.sql.connection import Dsn, ServerAddress, parse_dsn
 from drkit.cluster.sql.session import indicates_closed_port, indicates_server_loss
 from drkit.common.errors import ConfigurationError, SourceFailed, SourceInterrupted
@@ -53,7 +55,7 @@ def dsn_sources(config: Config) -> list[Source]:
 
         name = f"database/{entry.name}"
         try:
-            dsn = read_dsn(entry, "databases")
+            dsn = read_dsn(entry, config)
         except ConfigurationError as error:
             failure = SourceFailed(error.message, error.hint)
             unavailable.append(UnavailableSource(name, failure, tuple(entry.vaults)))
@@ -79,7 +81,7 @@ def dsn_sources(config: Config) -> list[Source]:
     return [*unavailable, *databases, *_globals_sources(databases)]
 
 
-def read_dsn(database: DsnDatabase, section: str) -> Dsn:
+def read_dsn(database: DsnDatabase, config: Config, section: str = "databases") -> Dsn:
     """Return the parsed connection string of a configured database.
 
     Args:
@@ -89,7 +91,16 @@ def read_dsn(database: DsnDatabase, section: str) -> Dsn:
         ConfigurationError: the secret is missing or invalid.
     """
     setting = f"{section}.{database.name}.dsn"
-    return parse_dsn(secrets.fetch(database.dsn, setting), setting)
+    dsn = parse_dsn(secrets.fetch(database.dsn, setting), setting)
+    return through_node(dsn, config) if database.through_node else dsn
+
+
+def through_node(dsn: Dsn, config: Config) -> Dsn:
+    """Return the same login through a k3s server, or raise ``ConfigurationError`` unless it has one host and port."""
+    if len(remote_hosts(dsn)) > 1 or not dsn.parameters.get("port", "5432").isdecimal():
+        raise ConfigurationError(f"{dsn.display_name}: through_node needs one host and one port")
+
+    return replace(dsn, tunnel=partial(open_tunnel, config.cluster))
 
 
 def remote_hosts(dsn: Dsn) -> tuple[str, ...]:
@@ -183,7 +194,7 @@ class GlobalsSource:
         details = GlobalsDetails(
             passwords=script.passwords, digest=roles.script_digest(script.sql), databases=list(self.databases)
         )
-        details = details.replace(warnings=script.describe_gaps(self.name))
+        details = details.replace(gaps=script.describe_gaps())
 
         with MemoryStream(script.sql, details.document()) as stream:
             yield stream

@@ -127,6 +127,7 @@ class DatabaseDump:
         self._checksums = checksums
         self._fingerprint = Fingerprint()
         self._warnings: list[str] = []
+        self._gaps: dict[str, str] = {}
 
         # The owner of a database can lock its catalogs too, so even the first query needs a lock timeout.
         timeouts = f"set statement_timeout = 0; set lock_timeout = '{LOCK_SECONDS}s'"
@@ -152,7 +153,7 @@ class DatabaseDump:
         self._properties = system_catalog.read_properties(session)
         self._settings = read_source_settings(session)
         self._extensions = extensions.read_extension_facts(session)
-        self._warn_of_omissions()
+        self._find_omissions()
 
         self._producer = self._start_pg_dump(snapshot_id)
         self._stream = self._start_inspection()
@@ -189,6 +190,7 @@ class DatabaseDump:
             session=self._output_settings,
             settings=self._settings,
             warnings=[f"{self.access.display_name}: {warning}" for warning in self._list_warnings()],
+            gaps=self._list_gaps(),
             clock_offset_seconds=round(server.clock_offset_seconds),  # a signature must not depend on float formatting
             server_identity=server.identity or self.access.address,
             snapshot=self._snapshot,
@@ -232,14 +234,14 @@ class DatabaseDump:
         if rewritten := system_catalog.list_rewritten_tables(self._session):
             raise TablesBusy(f"{label}: tables were truncated or rewritten as the dump started: {', '.join(rewritten)}")
 
-    def _warn_of_omissions(self) -> None:
+    def _find_omissions(self) -> None:
         if undumped := system_catalog.list_undumped_objects(self._session):
             names = join_truncated(undumped, _MAX_LISTED)
-            self._warnings.append(f"pg_dump leaves out {names}; recreate them after a restore")
+            self._gaps["objects"] = f"pg_dump leaves out {names}; recreate them after a restore"
 
         if unreadable := describe_unreadable_settings(self._session):
             names = join_truncated(unreadable, _MAX_LISTED)
-            self._warnings.append(f"these settings are too long or not valid text, and were left out: {names}")
+            self._gaps["settings"] = f"these settings are too long or not valid text, and were left out: {names}"
 
     def _start_pg_dump(self, snapshot_id: str) -> DumpProcess:
         arguments = [
@@ -364,12 +366,16 @@ class DatabaseDump:
             generated_columns=fingerprint_generated_columns(self._session, can_switch_role=self._is_privileged),
         )
 
+    def _list_gaps(self) -> dict[str, str]:
+        unlogged = [table.name for table in self._tables if table.unlogged_on_standby]
+        if not unlogged:
+            return self._gaps
+
+        names = join_truncated(unlogged, _MAX_LISTED)
+        return {**self._gaps, "unlogged": f"a standby has no rows of unlogged tables; these will be empty: {names}"}
+
     def _list_warnings(self) -> list[str]:
         warnings = list(self._warnings)
-
-        unlogged = [table.name for table in self._tables if table.unlogged_on_standby]
-        if unlogged:
-            warnings.append(f"a standby has no rows of unlogged tables; these will be empty: {', '.join(unlogged)}")
 
         server_major = self.server.major
         client_major = major_version(self._client_version)

@@ -134,10 +134,7 @@ def _server_sources(config: Config, api: KubeClient, entry: PodDatabase) -> list
 
     server = _describe_server(api, entry, running)
     server = server.replace(databases=list(problems), slot_limit_mb=slot_limit, preloaded_libraries=libraries)
-    warnings = tuple(
-        f"{entry.workload}: pod {fields.name(other.pod)} runs a further primary, whose databases are not dumped"
-        for other in others
-    )
+    further_primaries = tuple(fields.name(other.pod) for other in others)
 
     sources: list[Source] = []
     for database in problems if entry.databases is None else entry.databases:
@@ -155,7 +152,7 @@ def _server_sources(config: Config, api: KubeClient, entry: PodDatabase) -> list
         )
 
     roles_source = _PodGlobalsSource(
-        name=f"globals/{entry.workload}", api=api, entry=entry, server=server, warnings=warnings
+        name=f"globals/{entry.workload}", api=api, entry=entry, server=server, further_primaries=further_primaries
     )
     return [*sources, roles_source]
 
@@ -232,7 +229,7 @@ class PodDatabaseSource(_PodSource):
 
 @dataclass(frozen=True, kw_only=True)
 class _PodGlobalsSource(_PodSource):
-    warnings: tuple[str, ...]
+    further_primaries: tuple[str, ...]
     kind: str = "globals"
     file_name: str = "globals.sql"
 
@@ -241,8 +238,11 @@ class _PodGlobalsSource(_PodSource):
         with _retrying_restarts():
             dump = self.find_client().globals()
 
-        warnings = [*self.warnings, *dump.describe_gaps(self.name)]
-        details = GlobalsDetails(passwords=dump.passwords, digest=roles.script_digest(dump.sql), warnings=warnings)
+        gaps = dump.describe_gaps()
+        for pod in self.further_primaries:
+            gaps[pod] = f"pod {pod} runs a further primary, whose databases are not dumped"
+
+        details = GlobalsDetails(passwords=dump.passwords, digest=roles.script_digest(dump.sql), gaps=gaps)
         with MemoryStream(dump.sql, details.document()) as stream:
             yield stream
 

@@ -49,16 +49,16 @@ class RoleDump:
     left_out: tuple[str, ...] = ()
     """The start of each statement that was too long, without its value."""
 
-    def describe_gaps(self, source: str) -> list[str]:
-        """Return a warning for each thing that a restore of this source cannot bring back."""
-        gaps = []
+    def describe_gaps(self) -> dict[str, str]:
+        """Return what a restore cannot bring back, as in ``Details.gaps``."""
+        gaps = {}
         if not self.passwords:
-            gaps.append("only a superuser can back up the passwords of roles; set them again after a restore")
+            gaps["passwords"] = "only a superuser can back up the passwords of roles; set them again after a restore"
         if self.left_out:
             statements = join_truncated(self.left_out, _MAX_LISTED)
-            gaps.append(f"these statements are too long and were left out: {statements}; shorten or reset the values")
+            gaps["statements"] = f"these statements are too long and were left out: {statements}; shorten the values"
 
-        return [f"{source}: {gap}" for gap in gaps]
+        return gaps
 
 
 def read_role_script(fd: int, *, passwords: bool) -> RoleDump:

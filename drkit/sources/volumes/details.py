@@ -6,17 +6,16 @@ from drkit.sources.interfaces.source import Details
 from drkit.sources.volumes.agent.protocol import format_names
 
 COPIED_WHILE_RUNNING = "copied while running"
-QUIET_HINT = (
-    "in its entry under volumes, set stop: true for a short stop during the backup, or add hooks;"
-    " or accept it with `drkit accept risk`"
-)
+TORN = "running"
+"""The name of that gap."""
+QUIET_HINT = "in its entry under volumes, exclude these files, set stop: true for a short stop, or add hooks"
 
 
 class VolumeDetails(Details):
     """Where a volume was read, how much it had, and what was left out on purpose."""
 
     # Only these fields may be shown outside the encrypted vault.
-    shown = ("node", "path", "storage_class", "files", "bytes", "exclude", "caches")
+    shown = ("node", "path", "storage_class", "files", "bytes", "exclude")
 
     node: str = ""
     path: str = ""
@@ -28,16 +27,12 @@ class VolumeDetails(Details):
     bytes: int = 0
     exclude: list[str] = []
     """The configured patterns of the paths that were left out."""
-    caches: list[str] = []
-    """The first few directories that were left out, because they have a CACHEDIR.TAG."""
     dumps: dict[str, list[str]] = {}
     """For each dump of a database in it, the paths that are only the fallback for that dump. ``.`` is the volume."""
-    has_only_dumped: bool = False
-    """Whether it had no other files."""
     sqlite: list[str] = []
     """The SQLite databases that were stored in a consistent state."""
     copied_while_running: list[str] = []
-    """The first few files outside ``dumps`` that an application rewrote during each attempt to read them."""
+    """The first few files outside ``dumps`` that an application changed during each attempt to read them."""
     dumped_while_running: bool = False
     """Whether that happened to files in ``dumps``."""
     saved_at: int = 0

@@ -23,8 +23,8 @@ from drkit.vault.points.applications import is_among
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.descriptor import SourceEntry
 
-_OTHER_SCHEDULE = timedelta(hours=12)
-"""A dump on another schedule than the volumes' may be this much older without having failed."""
+_BY_HAND = timedelta(hours=12)
+"""A backup of only the cluster, by hand, may be this much newer than a dump that has not failed."""
 
 
 def keep_existing_data(draft: PlanDraft) -> dict[str, set[str]]:
@@ -102,7 +102,7 @@ def options_to_use_files(draft: PlanDraft, dump: str) -> str:
 
 
 def _has_failed_since(draft: PlanDraft, dump: SourceEntry, volume: SourceEntry) -> bool:
-    """Return whether a dump is older than the volume's backup by more than their schedules explain."""
+    """Return whether a dump is older than the volume's backup because it has failed."""
     dump_time = point_time(draft.points[dump.name])
     volume_time = point_time(draft.points[volume.name])
     if dump_time is None or volume_time is None or dump_time >= volume_time:
@@ -112,8 +112,8 @@ def _has_failed_since(draft: PlanDraft, dump: SourceEntry, volume: SourceEntry) 
     failed = [entry.name for entry in newest_entries if not entry.stored]
     is_known_to_have_failed = any(is_among(dump.name, parts_of_dump(name)) for name in failed)
 
-    has_same_schedule = dump.traits.group == volume.traits.group
-    return is_known_to_have_failed or has_same_schedule or volume_time - dump_time > _OTHER_SCHEDULE
+    is_in_same_group = dump.traits.group == volume.traits.group
+    return is_known_to_have_failed or is_in_same_group or volume_time - dump_time > _BY_HAND
 
 
 def paths_left_to_dumps(draft: PlanDraft, volume: SourceEntry) -> tuple[str, ...]:

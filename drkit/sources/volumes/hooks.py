@@ -1,4 +1,4 @@
-"""The user's commands ``before`` and ``after``, which run in a pod around the backup of its volume.
+"""The user's commands ``before`` and ``after``, which run in a pod around the backup of its application.
 
 Both run in one exec session. It runs ``before``, waits until its stdin ends, and then runs ``after``. So ``after`` runs
 even if drkit is killed. The session prints only their exit statuses, as in ``before 0``. Their own output is discarded,
@@ -10,16 +10,18 @@ from __future__ import annotations
 import logging
 import os
 import select
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.cluster.workloads.cluster_pods import workload_of
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.waiting import poll
 from drkit.config.volume_section import VolumeHooks
+from drkit.sources.interfaces.source import AfterHook
 from drkit.sources.volumes.claim_access import ClaimAccess
 
 _log = logging.getLogger(__name__)
@@ -44,30 +46,29 @@ _MAX_OUTPUT_BYTES = 100
 
 
 @contextmanager
-def quiet_moment(api: KubeClient, access: ClaimAccess, hooks: VolumeHooks | None) -> Iterator[None]:
-    """Run the hooks around the block. Without a running pod, nothing writes to the volume, and they are skipped.
+def quiet_moment(api: KubeClient, volumes: Sequence[ClaimAccess], hooks: VolumeHooks) -> Iterator[AfterHook | None]:
+    """Run the hooks around the block, in one pod that mounts one of the volumes. Yield what a restore has to run.
+
+    Without a running pod, nothing writes to the volumes, and the hooks are skipped.
 
     Raises:
         SourceFailed: a command failed or timed out.
     """
-    if hooks is None:
-        yield
+    place = _choose_container(volumes, hooks.container)
+    if place is None:
+        _log.info("skipping the hooks of %s: no running pod mounts it", volumes[0])
+        yield None
         return
 
-    pods = [pod for pod in access.workload_pods() if fields.text(pod, "status", "phase") == "Running"]
-    if not pods:
-        _log.info("skipping the hooks of %s: no running pod mounts it", access.claim)
-        yield
-        return
+    pod, container = place
+    after_hook = AfterHook(workload=workload_of(pod), container=container, command=hooks.after, timeout=hooks.timeout)
+    _log.info("running hooks in container %s of pod %s", container, fields.qualified_name(pod))
 
-    pod, container = _choose_container(pods, access, hooks.container)
-    _log.info("running the hooks of %s in container %s of pod %s", access.claim, container, pod)
-
-    with api.execute(access.claim.namespace, pod, container, _session_command(hooks), stdin=True) as running:
-        session = _HookSession(running, f"{access.claim.namespace}/{pod}")
+    with api.execute(*fields.namespaced_name(pod), container, _session_command(hooks), stdin=True) as running:
+        session = _HookSession(running, fields.qualified_name(pod))
         try:
             session.require_success("before", hooks.timeout)
-            yield
+            yield after_hook if hooks.after else None
         finally:
             with process.cleaning_up():
                 with suppress(SourceFailed):  # a lost connection ends stdin too
@@ -75,18 +76,24 @@ def quiet_moment(api: KubeClient, access: ClaimAccess, hooks: VolumeHooks | None
                 session.require_success("after", hooks.timeout + _STOP_SECONDS)
 
 
-def _choose_container(pods: list[Object], access: ClaimAccess, name: str | None) -> tuple[str, str]:
-    """Return the names of a pod and its container: by default the first one that mounts the claim."""
-    for pod in sorted(pods, key=fields.name):
-        claim_volumes = access.volumes_in(pod)
+def _choose_container(volumes: Sequence[ClaimAccess], name: str | None) -> tuple[Object, str] | None:
+    """Return a pod and its container, by default the first one that mounts a volume. Return None if no pod runs."""
+    has_pod = False
+    for volume in volumes:
+        pods = [pod for pod in volume.workload_pods() if fields.text(pod, "status", "phase") == "Running"]
+        has_pod = has_pod or bool(pods)
 
-        for container in fields.items(pod, "spec", "containers"):
-            mounts_claim = any(mount["name"] in claim_volumes for mount in fields.items(container, "volumeMounts"))
-            if container["name"] == name or (name is None and mounts_claim):
-                return fields.name(pod), container["name"]
+        for pod in sorted(pods, key=fields.name):
+            names_in_pod = volume.volumes_in(pod)
+            for container in fields.items(pod, "spec", "containers"):
+                mounts_volume = any(mount["name"] in names_in_pod for mount in fields.items(container, "volumeMounts"))
+                if container["name"] == name or (name is None and mounts_volume):
+                    return pod, container["name"]
 
+    if not has_pod:
+        return None
     raise SourceFailed(
-        f"no pod that mounts {access.claim} has the container {name or 'that mounts it'}", "set hooks.container"
+        f"no pod that mounts {volumes[0]} has the container {name or 'that mounts it'}", "set hooks.container"
     )
 
 

@@ -20,11 +20,11 @@ from drkit.common.progress import Task
 from drkit.common.text_format import format_size, join_truncated, printable_name
 from drkit.common.values import Timestamp, Value
 from drkit.sources.interfaces.browsable_source import BrowsableKind, ItemState
-from drkit.sources.interfaces.linked_source import LinkedKind, RepositoryShare, ShareResult
+from drkit.sources.interfaces.linked_source import LinkedKind, Pause, RepositoryShare, ShareResult
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
-from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, QUIET_HINT, VolumeDetails
+from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, QUIET_HINT, TORN, VolumeDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
@@ -102,6 +102,19 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
 
         export_repository(vault, entry, write, task)
 
+    def find_pauses(self, sources: Sequence[Source]) -> Sequence[Pause]:
+        """Return the pause of each application that has one, given its volumes among other sources."""
+        from drkit.sources.volumes.pause import find_pauses
+
+        return find_pauses(sources)
+
+    def gaps(self, entry: SourceEntry) -> Mapping[str, str]:
+        volume = self.details.of(entry)
+        if not volume.copied_while_running:
+            return volume.gaps
+
+        return {**volume.gaps, TORN: f"it was {volume.describe_torn_files()}; {QUIET_HINT}"}
+
     def summarize(self, entry: SourceEntry) -> str:
         volume = self.details.of(entry)
         if volume.copied_while_running:
@@ -116,8 +129,6 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
             yield torn
         if volume.exclude:
             yield f"left out by exclude: {', '.join(volume.exclude)}"
-        if volume.caches:
-            yield f"left out by CACHEDIR.TAG: {', '.join(volume.caches)}"
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
         """Return the entries at or below the paths, sorted by name. Raise ``NoSuchPoint`` if a path is missing."""

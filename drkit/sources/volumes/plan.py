@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from drkit.cluster.workloads.claims import HETZNER_DRIVER, HOST_PATH_PREFIX
-from drkit.common.text_format import format_duration, printable_name
+from drkit.common.text_format import printable_name
 from drkit.common.values import Ref
 from drkit.sources.interfaces.extraction import ExtractCall
 from drkit.sources.interfaces.restorer import Contents, Restorer
@@ -78,7 +78,6 @@ class VolumeRestorer(Restorer):
                 draft.warn(f"{source.name} is skipped: its volume will be empty")
 
         _warn_of_empty_volumes(draft, old_volumes)
-        _name_files_older_than_databases(draft)
 
     def has_paths(self, selector: str) -> bool:
         """Return whether the selector has the form ``volumes/NAMESPACE/CLAIM``."""
@@ -247,24 +246,6 @@ def _warn_of_torn_files(draft: PlanDraft, source: SourceEntry) -> None:
     volume = VolumeDetails.of(source)
     if volume.copied_while_running:
         draft.warn(f"{source.name} was {volume.describe_torn_files()}")
-
-
-def _name_files_older_than_databases(draft: PlanDraft) -> None:
-    """Say where an application's files and its database are not from one moment, so that uploads may be missing."""
-    dumps = [*draft.selected_of_kind("database"), *draft.selected_of_kind("command")]
-
-    for volume in draft.selected_of_kind("volumes"):
-        if volume.name not in draft.used_sources or volume.started is None:
-            continue
-
-        namespace = _subject_of(volume).namespace
-        dump_times = [dump.ended for dump in dumps if dump.ended and dump.name.startswith(f"{dump.kind}/{namespace}/")]
-        gap = max(dump_times, default=volume.started) - volume.started
-        if gap.total_seconds() > 0:
-            draft.note(
-                f"{volume.name} is up to {format_duration(gap.total_seconds())} older than the dumps of its namespace:"
-                " a database may refer to newer files, which are in no backup"
-            )
 
 
 def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, step: MergeFiles) -> None:

@@ -7,8 +7,8 @@ files in the volume's own repository beside that vault. The recovery point gets 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from typing import Any
@@ -26,11 +26,9 @@ from drkit.config.volume_section import VolumeHooks
 from drkit.sources.interfaces.linked_source import LinkedSource, Transfer, TransferCall
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, OpenedAccess, VolumeDirectory
-from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
+from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import count_files, measure_bytes, require_disk
-from drkit.sources.volumes.hooks import quiet_moment
 from drkit.sources.volumes.node_agent import NodeAgent
-from drkit.sources.volumes.stop_pods import stopped_pods
 from drkit.vault.local_state import record_path
 from drkit.vault.points.archive_names import new_point_id, slug
 from drkit.vault.points.descriptor import LinkedArchive
@@ -50,7 +48,8 @@ class StoredVolume(Value):
         started: when the agent began to list the volume, in nanoseconds since 1970 on its node.
         added: the bytes that were new to the repository.
         unreadable: the files that are missing from the archive, with the reasons.
-        was_quiet: whether files were at most added or appended to, so that reading them again would gain nothing.
+        left_out: the directories whose files no backup can have, with the reasons.
+        was_quiet: whether the archive has the volume as it was at one moment, apart from what was appended to files.
     """
 
     archive: str = Field(pattern=r"^[0-9TZa-f-]{1,40}$")
@@ -60,7 +59,6 @@ class StoredVolume(Value):
     bytes: int = Field(ge=0)
     started: int = 0
     added: int = 0
-    caches: list[str]
     sqlite: list[str] = []
     was_quiet: bool = True
     copied_while_running: list[str] = []
@@ -68,6 +66,7 @@ class StoredVolume(Value):
     has_only_dumped: bool = False
     warnings: list[str]
     unreadable: dict[str, str] = {}
+    left_out: dict[str, str] = {}
 
 
 class LastBackup(Value):
@@ -92,7 +91,9 @@ class ClaimSource(LinkedSource):
     Attributes:
         node: returns a connection for a node name, or None if the node's address is unknown.
         dumps: the paths that each dump replaces, from the volume's root. ``.`` is the volume.
-        stop: whether the pods that mount the claim are stopped for the last part of the backup.
+        hooks_from: the workload whose annotations have the ``hooks``; None if ``drkit.yaml`` has them.
+        stop: whether the application's pods are stopped for the last part of the backup; see ``pause.py``.
+        servers: the workloads in its namespace that are dumped.
         may_fill_vault: whether the first backup starts even if the vault seems to have no room for it.
     """
 
@@ -105,7 +106,9 @@ class ClaimSource(LinkedSource):
     exclude: Sequence[str] = ()
     hooks: VolumeHooks | None = None
     dumps: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    hooks_from: Ref | None = None
     stop: bool = False
+    servers: Collection[Ref] = ()
     may_fill_vault: bool = False
     kind: str = KIND
 
@@ -159,55 +162,39 @@ class ClaimSource(LinkedSource):
 
         details = self._describe(stored, directory, storage_class, warnings)
         archive = LinkedArchive(repository=call.repository_name, archive=stored.archive, archive_id=stored.archive_id)
-        return Transfer(archive=archive, size=stored.bytes, added=stored.added, details=details.document())
+        return Transfer(
+            archive=archive,
+            size=stored.bytes,
+            added=stored.added,
+            details=details.document(),
+            has_rows=bool(stored.sqlite),
+        )
 
     def _store(
         self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
     ) -> StoredVolume:
-        """Store the files between the user's commands ``before`` and ``after``. A missing repository is created."""
+        """Store the files. A missing repository is created."""
         agent = NodeAgent(directory=directory, repository=call.repository)
-
-        def back_up() -> StoredVolume:
-            with quiet_moment(self.api, self.access, self.hooks):
-                return self._read_until_quiet(call, agent, previous, warn)
 
         if previous is None:
             call.create_repository()
 
         try:
-            return back_up()
+            return self._read_until_quiet(call, agent, previous)
         except NoRepository:
             call.create_repository()
             warn("its repository was deleted, with all its earlier backups; a new one was created")
-            return back_up()
+            return self._read_until_quiet(call, agent, previous)
 
-    def _read_until_quiet(
-        self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None, warn: Callable[[str], None]
-    ) -> StoredVolume:
+    def _read_until_quiet(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None) -> StoredVolume:
         """Return the last of up to ``_MAX_READS`` archives. ``drkit prune`` removes the earlier ones."""
         reads = [self._read(call, agent, previous)]
 
         while not reads[-1].was_quiet and len(reads) < _MAX_READS:
-            may_be_torn = bool(reads[-1].copied_while_running)
-            if len(reads) > 1 and not may_be_torn:
-                break
-
-            # The pods are stopped only once, and only if reading again while they run has not helped.
-            must_stop = self.stop and len(reads) == _MAX_READS - 1
             _log.info("reading %s again: its files have changed meanwhile", self.name)
-            with ExitStack() as stack:
-                if must_stop:
-                    self._stop_pods(stack, warn)
-                reads.append(self._read(call, agent, None))
+            reads.append(self._read(call, agent, None))
 
         return reads[-1].replace(added=sum(read.added for read in reads))
-
-    def _stop_pods(self, stack: ExitStack, warn: Callable[[str], None]) -> None:
-        """Stop the pods until ``stack`` ends. If that fails, a doubtful backup is still better than none."""
-        try:
-            stack.enter_context(stopped_pods(self.access))
-        except SourceFailed as error:
-            warn(error.message)
 
     def _read(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None) -> StoredVolume:
         previous_archive = None
@@ -245,16 +232,14 @@ class ClaimSource(LinkedSource):
             exclude=list(self.exclude),
             dumps={dump: list(paths) for dump, paths in self.dumps.items()},
             has_only_dumped=stored.has_only_dumped,
-            caches=[printable_name(name) for name in stored.caches],
             sqlite=[printable_name(name) for name in stored.sqlite],
             copied_while_running=[printable_name(name) for name in stored.copied_while_running],
             dumped_while_running=stored.dumped_while_running,
             unreadable={printable_name(name): printable_name(reason) for name, reason in stored.unreadable.items()},
+            gaps={printable_name(name): printable_name(reason) for name, reason in stored.left_out.items()},
         )
 
         texts = [printable_name(text) for text in dict.fromkeys((*warnings, *stored.warnings))]
-        if details.copied_while_running:
-            texts.append(f"{details.describe_torn_files()}; {QUIET_HINT}")
         return details.replace(warnings=[f"{self.name}: {text}" for text in texts])
 
 

@@ -1,4 +1,4 @@
-"""The option ``stop``: the pods of a claim stand still while the last changes of its volume are read.
+"""The option ``stop``: an application's pods stand still while its rows and the last changes of its files are read.
 
 Their nodes freeze the pods' control groups, as ``docker pause`` does. The files are then as a crash would leave them.
 No Kubernetes object changes, so there is nothing that an autoscaler, an operator, Flux or Argo CD could revert, and the
@@ -15,14 +15,14 @@ import os
 import re
 import select
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.base import Node
 from drkit.common.errors import SourceFailed
 from drkit.common.waiting import poll
-from drkit.sources.volumes.claim_access import ClaimAccess
 
 _log = logging.getLogger(__name__)
 
@@ -64,25 +64,25 @@ _IN_OWN_SESSION = 'cat | { setsid sh -c "$0" sh "$@" || echo failed; }'
 
 
 @contextmanager
-def stopped_pods(access: ClaimAccess) -> Iterator[None]:
-    """Freeze the running pods that mount a claim during the block, but for at most ``MAX_STOP_SECONDS``.
+def stopped_pods(pods: Iterable[Object], connect: Callable[[str], Node | None]) -> Iterator[None]:
+    """Freeze those of the pods that run during the block, but for at most ``MAX_STOP_SECONDS``.
 
     Raises:
         SourceFailed: a node cannot freeze them. The others have thawed theirs.
     """
-    uids_by_node = defaultdict(list)
-    for pod in access.workload_pods():
+    uids_by_node = defaultdict(set)
+    for pod in pods:
         uid = fields.text(pod, "metadata", "uid")
         if fields.text(pod, "status", "phase") == "Running" and _UID.fullmatch(uid):
-            _log.info("stopping pod %s: it rewrites the files of %s", fields.name(pod), access.claim)
-            uids_by_node[pod["spec"]["nodeName"]].append(uid)
+            _log.info("stopping pod %s: its application has the option stop", fields.qualified_name(pod))
+            uids_by_node[pod["spec"]["nodeName"]].add(uid)
 
     with ExitStack() as stack:
         for name, uids in uids_by_node.items():
-            node = access.connect(name)
+            node = connect(name)
             if node is None:
-                raise SourceFailed(f"cannot stop the pods of {access.claim}: no SSH access configured for node {name}")
-            stack.enter_context(_frozen(node, uids))
+                raise SourceFailed(f"cannot stop the pods on {name}: no SSH access configured for that node")
+            stack.enter_context(_frozen(node, sorted(uids)))
 
         yield
 

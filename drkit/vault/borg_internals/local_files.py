@@ -7,8 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 from borg.archive import MetadataCollector
-from borg.constants import CACHE_TAG_NAME
-from borg.helpers.fs import dir_is_cachedir
 from borg.patterns import parse_pattern
 
 from drkit.vault.borg_internals.items import Item
@@ -16,15 +14,9 @@ from drkit.vault.borg_internals.items import Item
 Attributes = dict[bytes | str, bytes]
 """Extended attributes by their names, such as ``b"user.note"``, and ACLs as ``acl_access`` and ``acl_default``."""
 
-CACHE_TAG: str = CACHE_TAG_NAME
 _COLLECTOR = MetadataCollector(
     noatime=True, noctime=True, nobirthtime=True, numeric_ids=True, noflags=True, noacls=False, noxattrs=False
 )
-
-
-def is_cache_directory(path: str) -> bool:
-    """Return whether a directory has a valid ``CACHEDIR.TAG``, so that ``--exclude-caches`` leaves it out."""
-    return bool(dir_is_cachedir(path))
 
 
 def compile_pattern(pattern: str) -> Callable[[str], bool]:

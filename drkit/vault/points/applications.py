@@ -11,6 +11,9 @@ from enum import StrEnum
 
 from drkit.common.values import Value
 
+VOLUME_TYPES = frozenset({"claim", "hostPath"})
+"""The values of ``DataItem.type`` that the settings for volumes apply to."""
+
 
 class Protection(StrEnum):
     """What a backup does about one part of an application's data."""
@@ -24,7 +27,7 @@ class Protection(StrEnum):
     SKIPPED = "skipped"
     """An exception leaves it out, or it is not meant to last."""
     NOT_COVERED = "not covered"
-    """drkit cannot back it up."""
+    """No backup has it, and the user has not left it out. That is a risk."""
 
 
 class DataItem(Value):

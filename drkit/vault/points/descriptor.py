@@ -217,6 +217,8 @@ class PointContents(Value):
     """The volumes that are *not* backed up. The others are among ``sources``."""
     applications: tuple[Application, ...] = ()
     """The inventory. A backup of only the databases has none."""
+    inventory_error: str = ""
+    """Why the inventory may miss data."""
     without_databases: bool = False
     """The backup has looked for databases, and found none. Nothing else shows that the last one was removed."""
     shrinkage: tuple[Shrinkage, ...] = ()

@@ -23,10 +23,10 @@ def pod(tmp_path: Path) -> Iterator[CommandPod]:
         yield created
 
 
-def hooks(pod: CommandPod, before: str = "", after: str = "", **settings: Any) -> AbstractContextManager[None]:
+def hooks(pod: CommandPod, before: str = "", after: str = "", **settings: Any) -> AbstractContextManager[object]:
     settings |= {"before": f"echo before >>~/log; {before}", "after": f"echo after >>~/log; {after}"}
     api = cast("Any", pod)
-    return quiet_moment(api, ClaimAccess(api, Ref("shop", "data"), lambda _: None), VolumeHooks(**settings))
+    return quiet_moment(api, [ClaimAccess(api, Ref("shop", "data"), lambda _: None)], VolumeHooks(**settings))
 
 
 def log(pod: CommandPod) -> list[str]:

@@ -18,7 +18,10 @@ pytestmark = pytest.mark.slow
 
 
 BACKUP = "backup"
-NOTIFY_CONFIG = "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}\nschedule: {backup: 0 3 * * *, time_zone: Europe/Berlin}"
+NOTIFY_CONFIG = (
+    "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}\n"
+    "schedule: {backup: 0 3 * * *, time_zone: Europe/Berlin}"
+)
 
 
 @pytest.fixture

@@ -473,7 +473,7 @@ def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) 
     users = {}
     for entry in draft.target.databases:
         with suppress(ConfigurationError):  # a plan needs no secrets
-            users[entry.name] = read_dsn(entry, "databases").parameters.get("user", "")
+            users[entry.name] = read_dsn(entry, draft.config).parameters.get("user", "")
 
     names = []
     for database, source in databases.items():

@@ -670,7 +670,7 @@ def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
     databases = {}
     for entry in entries:
         try:
-            dsn = read_dsn(entry, section)
+            dsn = read_dsn(entry, context.config, section)
         except ConfigurationError:
             # A rebuild needs every host to find its clients, and roles without databases go to every server.
             if entry.name in needed or plan.mode.is_rebuild or not plan.steps_of(LoadDatabase):

@@ -93,7 +93,7 @@ def dump_roles(server: RecoveredServer, source: str, directory: Path) -> SourceE
 
     with MemoryStream(roles.sql, {}) as script:
         entry = _save_source(script, source, "globals.sql", directory)
-    return entry.replace(details=GlobalsDetails(warnings=roles.describe_gaps(source)).document())
+    return entry.replace(details=GlobalsDetails(gaps=roles.describe_gaps()).document())
 
 
 @dataclass(frozen=True, kw_only=True)

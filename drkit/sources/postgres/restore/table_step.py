@@ -67,6 +67,6 @@ def _live_database(config: Config, backup: SourceEntry) -> RestoreDestination:
 
     for entry in config.databases:
         if isinstance(entry, DsnDatabase) and source == f"database/{entry.name}":
-            return NetworkDatabase(read_dsn(entry, "databases"), tuple(config.postgresql.bin_dirs))
+            return NetworkDatabase(read_dsn(entry, config), tuple(config.postgresql.bin_dirs))
 
     raise PreflightFailed(f"databases has no database for {source}", "add it to drkit.yaml")

@@ -108,7 +108,7 @@ class WalStream:
         return False
 
     def _dsn_primary(self, first: DsnDatabase, slot: str) -> WalPrimary:
-        address = read_dsn(first, "databases").server_address
+        address = read_dsn(first, self.config).server_address
 
         def read_sources() -> dict[str, str]:
             current = self._connection_strings(address)
@@ -134,7 +134,7 @@ class WalStream:
 
         They are read each time, because a secret can change while ``drkit.yaml`` does not.
         """
-        current = {source_prefix(entry): _try_read_dsn(entry) for entry in self.entries}
+        current = {source_prefix(entry): _try_read_dsn(entry, self.config) for entry in self.entries}
         return {source: dsn for source, dsn in current.items() if dsn and dsn.server_address == address}
 
 
@@ -176,19 +176,19 @@ def _group_by_server(config: Config) -> dict[str, list[Database]]:
     """Return the entries with ``continuous: true``, by a hash of their server's address."""
     entries: dict[str, list[Database]] = {}
     for entry in config.wal_databases:
-        dsn = _try_read_dsn(entry)
+        dsn = _try_read_dsn(entry, config)
         address = repr(dsn.server_address) if dsn else source_prefix(entry)
         entries.setdefault(_short_hash(address), []).append(entry)
 
     return entries
 
 
-def _try_read_dsn(entry: Database) -> Dsn | None:
+def _try_read_dsn(entry: Database, config: Config) -> Dsn | None:
     if not isinstance(entry, DsnDatabase):
         return None
 
     try:
-        return read_dsn(entry, "databases")
+        return read_dsn(entry, config)
     except ConfigurationError:  # the entry gets a stream of its own, which reports the error when it connects
         return None
 

@@ -2,12 +2,13 @@
 
 The decision rests on what happened to a file, never on its name:
 
-- A file that is new or was only appended to is harmless. The archive has an earlier state of it.
+- A file that was only appended to is harmless. The archive has an earlier state of it.
+- A file that was *added* is harmless too, unless the archive misses it and has a younger one, which may refer to it.
 - A file that was *rewritten* in place may be torn, or may not fit the other files of its store.
-- A file that was *removed* beside one that has grown is the mark of a log-structured store, such as LevelDB, which has
-  merged its files. The archive may have neither the old file nor the new one.
-- A file that was *replaced* by a rename, or removed elsewhere, is complete in the archive or absent from it. That is a
-  reason to read the volume again, but not to distrust the archive.
+- A file that was *replaced* by a rename, or *removed*, may not fit the others: think of a branch in Git and its
+  objects, or of a store such as LevelDB, which has merged its files.
+
+The exception is a single file that was read between two writes, and beside which nothing has changed.
 """
 
 from __future__ import annotations
@@ -34,10 +35,11 @@ _STATX = struct.Struct("I76xqI164x")
 
 @dataclass
 class Changes:
-    """The paths of the files that existed at the start and have changed since.
+    """The paths of the files that have changed since the start.
 
     Attributes:
         touched: those of which only the metadata seems to have changed.
+        overtaken: those of the added files that the archive misses, although it has a younger one.
     """
 
     rewritten: set[str] = field(default_factory=set)
@@ -45,6 +47,8 @@ class Changes:
     touched: set[str] = field(default_factory=set)
     replaced: set[str] = field(default_factory=set)
     removed: set[str] = field(default_factory=set)
+    added: set[str] = field(default_factory=set)
+    overtaken: set[str] = field(default_factory=set)
 
     @property
     def with_new_content(self) -> set[str]:
@@ -55,9 +59,11 @@ class Changes:
         return Changes(**{kind: set(filter(is_wanted, paths)) for kind, paths in vars(self).items()})
 
     def check_contents(self, archive: VolumeArchive) -> None:
-        """Count a file as rewritten unless it still starts with what the archive has of it."""
+        """Count a file as rewritten unless it still starts with what the archive has of it, and find ``overtaken``."""
         unchecked = self.grown | self.touched
+        missed = set(self.added)
         for item, chunks in archive.contents():
+            missed.discard(item.path)
             if item.path not in unchecked:
                 continue
 
@@ -70,19 +76,21 @@ class Changes:
 
         self.grown -= self.rewritten
 
+        youngest_stored = max(map(_appeared_at, self.added - missed), default=0)
+        self.overtaken = {path for path in missed if 0 < _appeared_at(path) < youngest_stored}
+
     def torn_files(self, changed_during_own_read: Collection[str]) -> list[str]:
         """Return the files because of which an application may not be able to use the archive."""
-        growing_directories = {dirname(path) for path in self.grown}
-        merged = {path for path in self.removed if dirname(path) in growing_directories}
+        doubtful = self.rewritten | self.replaced | self.removed | self.overtaken
 
         # A file that is a store by itself, and was read between two writes, is as a crash would have left it.
-        if len(self.rewritten) == 1:
-            (path,) = self.rewritten
-            has_changed_neighbor = any(dirname(other) == dirname(path) for other in self.with_new_content - {path})
+        if len(doubtful) == 1 and not (self.removed or self.overtaken or self.added):
+            (path,) = doubtful
+            has_changed_neighbor = any(dirname(other) == dirname(path) for other in self.grown)
             if not has_changed_neighbor and path not in changed_during_own_read:
-                return sorted(merged)
+                return []
 
-        return sorted(self.rewritten | merged)
+        return sorted(doubtful)
 
 
 def find_changes(before: Listing, after: Listing) -> Changes:
@@ -91,8 +99,10 @@ def find_changes(before: Listing, after: Listing) -> Changes:
     if after.digest == before.digest:
         return changes
 
+    changes.added = set(after.changed.values())
     directories = set(before.directories.values())
     for file in before.states():
+        changes.added.discard(file.path)
         if file.path in directories:
             continue
 
@@ -122,6 +132,12 @@ def _add_change(changes: Changes, file: FileState, status: os.stat_result) -> No
         changes.rewritten.add(file.path)
     else:
         changes.touched.add(file.path)
+
+
+def _appeared_at(path: str) -> int:
+    """Return when an added file got its name or its last content, in nanoseconds; 0 if it is gone again."""
+    status = status_of(path)
+    return status.st_ctime_ns if status else 0
 
 
 def _is_created_after(path: str, earlier: FileState) -> bool:

@@ -93,14 +93,15 @@ def back_up(
                     return {
                         **previous,
                         "started": started,
-                        "caches": before.caches[:_MAX_REPORTED],
                         "has_only_dumped": has_only_dumped,
-                        "warnings": list(_left_out(before)),
+                        "left_out": _left_out(before),
+                        "warnings": [],
                     }
 
         databases = find_databases(before, exclude, Path(cache))
         sqlite = SqliteBackup(databases[:_MAX_DATABASES], Path(cache), controller)
-        created = _create_archive(repository, archive, _borg_options(before, exclude, compression), sqlite)
+        with sqlite.snapshots_first():
+            created = _create_archive(repository, archive, _borg_options(before, exclude, compression), sqlite)
 
         after = Listing(Walk(controller, exclude), since=started)
         all_changes = find_changes(before, after)
@@ -108,14 +109,18 @@ def back_up(
     copied_files = sqlite.copied | logs_of(list(sqlite.copied))
     in_dumped = all_changes.select(lambda path: path not in copied_files and is_below(path, dumped))
     changes = all_changes.select(lambda path: path not in copied_files and not is_below(path, dumped))
-    if changes.grown or changes.touched:
+    if changes.grown or changes.touched or len(changes.added) > 1:
         with repository.open() as opened:
             changes.check_contents(opened.archive(archive, created.archive_id))
 
     # The rules for other files do not know that a database and its logs belong together.
     uncopied_files = {*sqlite.not_copied, *logs_of(list(sqlite.not_copied))}
-    torn = {*changes.torn_files(created.changed_during_own_read), *(changes.with_new_content & uncopied_files)}
     moved = [path for path in after.moved_since(before) if not is_below(path, dumped)]
+    torn = {*changes.torn_files(created.changed_during_own_read), *(changes.with_new_content & uncopied_files), *moved}
+
+    # Such a database was idle at the start. Its rows may be newer than the files that Borg had read before it.
+    late_files = sqlite.copied_late | logs_of(list(sqlite.copied_late))
+    has_late_rows = not late_files.isdisjoint(all_changes.with_new_content | all_changes.added)
 
     is_settled = after.digest == before.digest and after.changed_at < started - TIMESTAMP_NANOSECONDS
     is_reusable = is_settled and not created.errors and sqlite.not_copied.keys() <= sqlite.without_logs
@@ -130,14 +135,14 @@ def back_up(
         "added": created.added_bytes,
         "listing": after.digest if is_reusable else "",
         **_count_stored(after, sqlite),
-        "caches": after.caches[:_MAX_REPORTED],
+        "left_out": _left_out(after),
         "unreadable": dict(unreadable[:_MAX_REPORTED]),
         "sqlite": sorted(sqlite.copied | (sqlite.without_logs - all_changes.with_new_content)),
-        "was_quiet": not (torn or moved or changes.rewritten or changes.replaced or changes.removed),
+        "was_quiet": not (torn or has_late_rows),
         "copied_while_running": sorted(torn)[:_MAX_REPORTED],
         "has_only_dumped": has_only_dumped,
         "dumped_while_running": bool(in_dumped.with_new_content),
-        "warnings": [*_changed(changes, moved), *_not_copied(sqlite, databases, all_changes), *_left_out(after)],
+        "warnings": list(_not_copied(sqlite, databases, all_changes)),
     }
 
 
@@ -156,7 +161,7 @@ def _borg_options(listing: Listing, exclude: Sequence[str], compression: str) ->
     # These must leave out the same entries as ``Walk`` does.
     options += [f"--exclude=pp:{name}" for name in NEVER_BACKED_UP]
     options += [f"--exclude=sh:{pattern}" for pattern in exclude]
-    options += ["--one-file-system", "--exclude-caches", "--keep-exclude-tags"]
+    options += ["--one-file-system"]
 
     # A restore needs no names of users, no ctime and no flags, and without them more metadata is deduplicated.
     options += ["--numeric-ids", "--noctime", "--nobirthtime", "--noflags"]
@@ -209,14 +214,6 @@ def _count_stored(listing: Listing, sqlite: SqliteBackup) -> Fields:
     return {"files": max(listing.files - len(logs), len(sqlite.copied)), "bytes": max(listing.bytes - log_bytes, 0)}
 
 
-def _changed(changes: Changes, moved: list[str]) -> Iterator[str]:
-    if changes.replaced:
-        names = format_names(sorted(changes.replaced))
-        yield f"replaced while the volume was read, and may not fit the other files: {names}"
-    if moved:
-        yield f"moved while it was read, and may be missing: {format_names(moved)}"
-
-
 def _not_copied(sqlite: SqliteBackup, databases: list[str], changes: Changes) -> Iterator[str]:
     intact = sqlite.without_logs - changes.with_new_content
     reasons = [f"{path} ({reason})" for path, reason in sorted(sqlite.not_copied.items()) if path not in intact]
@@ -225,14 +222,20 @@ def _not_copied(sqlite: SqliteBackup, databases: list[str], changes: Changes) ->
         yield f"SQLite databases that are stored as plain files, and are not opened in tests: {format_names(reasons)}"
 
 
-def _left_out(listing: Listing) -> Iterator[str]:
-    if listing.mounts:
-        yield f"on another file system, and not backed up: {format_names(listing.mounts)}"
-    if "." in listing.caches:
-        yield "in the volume's root, so nothing else is backed up: CACHEDIR.TAG"
+def _left_out(listing: Listing) -> dict[str, str]:
+    """Return what the backup does not cover, by the name under which the user accepts that."""
+    mounts = sorted(listing.mounts)
+    reasons = {
+        mount: f"{mount} is on another file system, and not backed up; mount it as a volume of its own"
+        for mount in mounts[:_MAX_REPORTED]
+    }
+
+    if further_mounts := mounts[_MAX_REPORTED:]:
+        reasons["further-mounts"] = f"on other file systems, and not backed up: {format_names(further_mounts)}"
     if listing.too_long:
-        example = listing.too_long[0]
-        yield f"nested too deeply to be restored: {example[:60]}…"
+        reasons["long-paths"] = f"nested too deeply to be restored: {listing.too_long[0][:60]}…"
+
+    return reasons
 
 
 def _is_unchanged(path: str, *, since: int) -> bool:

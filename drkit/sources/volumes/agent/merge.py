@@ -27,7 +27,6 @@ from drkit.sources.volumes.agent.scan import Walk, is_below, list_inner_mounts, 
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
 from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
 from drkit.vault.borg_internals.items import Chunks, Item
-from drkit.vault.borg_internals.local_files import CACHE_TAG
 
 _SQLITE_HEADERS = (DATABASE_HEADER, *WAL_HEADERS, JOURNAL_HEADER)
 
@@ -298,9 +297,9 @@ def _take_out_added(sides: Sides, walk: Walk) -> list[str]:
     """Remove from ``sides`` what the backup does not have, and return the topmost of these paths, to delete them.
 
     A directory in the place of a file counts as added, and so does a file in the place of a directory. A directory
-    stays if it has anything that no backup stores: an excluded entry, a cache, or another file system.
+    stays if it has anything that no backup stores: an excluded entry, or another file system.
     """
-    unsaved = {*walk.incomplete, *walk.mounts, *(f"{cache}/{CACHE_TAG}".removeprefix("./") for cache in walk.caches)}
+    unsaved = {*walk.incomplete, *walk.mounts}
     staying = unsaved.union(*(parents(name) for name in unsaved))
 
     added = set()

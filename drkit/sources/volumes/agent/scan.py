@@ -17,7 +17,7 @@ from typing import IO, NamedTuple
 
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import STAGING
-from drkit.vault.borg_internals.local_files import CACHE_TAG, compile_pattern, is_cache_directory
+from drkit.vault.borg_internals.local_files import compile_pattern
 
 NEVER_BACKED_UP = ("lost+found", STAGING)
 """Names in the volume's root. Even a new ext4 file system has ``lost+found``."""
@@ -51,13 +51,11 @@ class Walk:
 
     Attributes:
         mounts: the directories that are on another file system, and were not entered.
-        caches: those with a CACHEDIR.TAG, of which only that file counts.
         incomplete: those with excluded entries.
     """
 
     def __init__(self, controller: Controller, exclude: Sequence[str] = ()) -> None:
         self.mounts: list[str] = []
-        self.caches: list[str] = []
         self.incomplete: set[str] = set()
 
         self._controller = controller
@@ -72,7 +70,7 @@ class Walk:
         """Return whether a backup does not store an entry. It is valid for what has been walked."""
         names = [path, *map(str, PurePosixPath(path).parents[:-1])]
         is_excluded = any(matches(name) for matches in self._exclusions for name in names)
-        return is_excluded or is_below(dirname(path) or path, [*self.mounts, *self.caches])
+        return is_excluded or is_below(dirname(path) or path, self.mounts)
 
     def _enter(self, path: str, name: str, parent: int | None) -> Iterator[Entry]:
         """Walk the directory ``path``. It is opened by its ``name`` in the open ``parent``, to follow no symlink."""
@@ -99,9 +97,6 @@ class Walk:
         names = os.listdir(handle)
         prefix = "" if path == "." else f"{path}/"
 
-        if CACHE_TAG in names and is_cache_directory(path):
-            self.caches.append(path)
-            names = [CACHE_TAG]
         if not prefix:
             names = [name for name in names if name not in NEVER_BACKED_UP]
         for is_excluded in self._exclusions:
@@ -162,7 +157,6 @@ class Listing:
 
         self.digest = hasher.hexdigest()
         self.mounts = walk.mounts
-        self.caches = walk.caches
 
     def _add(self, entries: list[Entry], since: int) -> None:
         sizes = [status.st_size for _, status in entries if stat.S_ISREG(status.st_mode)]

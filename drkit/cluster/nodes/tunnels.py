@@ -1,0 +1,44 @@
+"""Tunnels through a k3s server, to an address that only the cluster can reach."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack
+
+from drkit.cluster.nodes.inventory import connect_node, is_port_open
+from drkit.common.errors import NodeUnreachable
+from drkit.config.sections import ClusterConfig
+
+_Address = tuple[str, int]
+
+_lock = threading.Lock()
+_tunnels: dict[_Address, tuple[_Address, ExitStack]] = {}
+"""The local end of each tunnel, and what closes it, by its target. They last until the process ends."""
+
+
+def open_tunnel(cluster: ClusterConfig, host: str, port: int) -> _Address:
+    """Return the local end of a tunnel through the first k3s server that answers. Other local users cannot use it.
+
+    Raises:
+        NodeUnreachable: no k3s server answers.
+    """
+    with _lock:
+        if existing := _tunnels.get((host, port)):
+            local_end, stack = existing
+            if is_port_open(*local_end):  # the port closes with its SSH connection
+                return local_end
+            stack.close()
+
+        failure = NodeUnreachable("cluster.servers is empty", "drkit init --kubeconfig FILE")
+        for server in cluster.servers:
+            node = connect_node(server.name, server.address or server.name, cluster.ssh)
+            stack = ExitStack()
+            try:
+                local_end = stack.enter_context(node.forward(host, port, private=True))
+            except NodeUnreachable as error:
+                failure = error
+            else:
+                _tunnels[host, port] = (local_end, stack)
+                return local_end
+
+        raise failure

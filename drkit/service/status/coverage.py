@@ -1,0 +1,127 @@
+"""The list of all data that drkit sees, and the risk that follows from each item that no backup covers.
+
+The inventory of the last backup begins the list. The *gaps* of the sources complete it: what a backup has skipped, or
+has got only in part. An item is backed up, or the user has left it out by name, or it is not covered. The user leaves
+out a volume with a setting, and anything else by accepting its risk.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypeVar
+
+from drkit.backup.verify.recoverability import Recoverability
+from drkit.common.errors import DrkitError
+from drkit.common.findings import Finding
+from drkit.common.values import Ref
+from drkit.service.status.accepted_risks import RISK
+from drkit.service.status.facts import StatusFacts
+from drkit.service.status.findings import risk
+from drkit.service.status.model import ACCEPTABLE
+from drkit.sources.kinds import kind_of, namespace_of
+from drkit.vault.points.applications import VOLUME_TYPES, Application, DataItem, Protection
+from drkit.vault.points.catalog import Catalog, open_descriptor
+from drkit.vault.site import Site
+
+_Item = TypeVar("_Item", bound=DataItem)
+
+
+def read_gaps(site: Site, catalog: Catalog, backups: Recoverability) -> dict[str, dict[str, str]]:
+    """Return the ``Details.gaps`` of the newest backup of each source that has any, by the source's name."""
+    newest = {(source.point, source.source) for source in backups.sources if not source.removed}
+    gaps: dict[str, dict[str, str]] = {}
+
+    for point in catalog.points:
+        names = {entry.name for entry in point.summary.sources if (point.id, entry.name) in newest}
+        if not names:
+            continue
+
+        with suppress(DrkitError):  # an unreachable vault and a damaged descriptor have their own findings
+            for entry in open_descriptor(point, site.vaults, site.verifier).sources:
+                if entry.name in names and (found := kind_of(entry).gaps(entry)):
+                    gaps.setdefault(entry.name, {}).update(found)
+
+    return gaps
+
+
+def list_all_data(facts: StatusFacts) -> tuple[Application, ...]:
+    """Return the applications, with the gaps of their sources. What the user has accepted counts as left out."""
+    gaps = list(_list_gaps(facts))
+
+    def with_decision(item: _Item, name: str) -> _Item:
+        if item.protection is Protection.NOT_COVERED and name in facts.accepted_risks:
+            return item.replace(protection=Protection.SKIPPED, reason=f"accepted: {item.reason}")
+        return item
+
+    applications = []
+    for application in facts.status.applications:
+        own_gaps = [with_decision(gap.item, gap.name) for gap in gaps if namespace_of(gap.source) == application.name]
+        data = [with_decision(item, outside_risk(application.name, item.name)) for item in application.data]
+        uses = [with_decision(item, outside_risk(application.name, item.name)) for item in application.uses]
+        applications.append(application.replace(data=(*data, *own_gaps), uses=tuple(uses)))
+
+    return tuple(applications)
+
+
+def check_coverage(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each item that is not covered, and one if the list may be incomplete."""
+    if error := facts.status.inventory_error:
+        yield risk("inventory", f"the last backup may have missed data: {error}", "drkit check && drkit backup")
+
+    yield from _check_volumes(facts)
+
+    for application in facts.status.applications:
+        for item in application.all_data:
+            if item.protection is Protection.NOT_COVERED and item.type not in VOLUME_TYPES:
+                message = f"{application.name} has data in no backup: {item.type} {item.name}: {item.reason}"
+                yield _acceptable(outside_risk(application.name, item.name), message, item.hint)
+
+    for gap in _list_gaps(facts):
+        yield _acceptable(gap.name, f"{gap.source}: {gap.text}", "drkit backup")
+
+
+def _check_volumes(facts: StatusFacts) -> Iterator[Finding]:
+    for volume in facts.status.volumes:
+        claim = Ref(volume.namespace, volume.claim)
+        message = f"the volume {volume} is not backed up: {volume.reason}"
+
+        hint = f"drkit init --skip-volume {claim}  # if it needs no backup"
+        if volume.has_lost_its_claim:
+            hint = f"drkit undo volumes/{claim}  # or, if it needs no backup: drkit init --skip-volume {claim}"
+        yield risk(f"volume/{claim}", message, hint)
+
+
+def _acceptable(name: str, message: str, remedy: str) -> Finding:
+    accept = shlex.join(["drkit", "accept", f"{RISK}/{name}"])
+    hint = f"{remedy}  # or, to do without it: {accept}" if remedy else f"{accept}  # if it is protected otherwise"
+    return risk(name, message, hint, code=ACCEPTABLE)
+
+
+def outside_risk(application: str, place: str) -> str:
+    """Return the name of the risk that an application has data outside its namespace, and in no backup."""
+    return f"outside/{application}/{place}"
+
+
+@dataclass(frozen=True)
+class _Gap:
+    source: str
+    key: str
+    text: str
+
+    @property
+    def name(self) -> str:
+        """The name of its risk."""
+        return f"source/{self.source}/{self.key}"
+
+    @property
+    def item(self) -> DataItem:
+        return DataItem(type="part of", name=self.source, protection=Protection.NOT_COVERED, reason=self.text)
+
+
+def _list_gaps(facts: StatusFacts) -> Iterator[_Gap]:
+    for source, gaps in facts.gaps.items():
+        for key, text in gaps.items():
+            yield _Gap(source, key, text)
