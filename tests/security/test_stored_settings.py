@@ -104,7 +104,7 @@ def test_huge_setting_of_a_role_is_left_out_of_the_roles(server: CaseServer) -> 
     assert isinstance(pod, DatabaseInPod)
 
     for dump in (pod.globals(), roles.dump_globals(server.postgres.dsn(NAME), ())):
-        assert_reported(dump.describe_gaps("globals"), ["left out: ALTER ROLE stranger SET application_name TO …"])
+        assert_reported([*dump.describe_gaps().values()], ["left out: ALTER ROLE stranger SET application_name TO …"])
         assert b"ALTER ROLE stranger SET work_mem TO '7MB'" in dump.sql
         assert len(dump.sql) < 10_000
 
@@ -124,6 +124,6 @@ def test_stranger_cannot_spoil_the_settings_of_a_database(server: CaseServer, ro
     backup = back_up(server.access(route))
 
     details = backup.entry.details
-    assert_reported(details["warnings"], ["application_name of role stranger, search_path of role stranger"])
+    assert_reported([*details["gaps"].values()], ["application_name of role stranger, search_path of role stranger"])
     assert details["properties"]["settings"] == [[None, ["app.town=Kö\\ln"]]]
     assert_reported(create_roles(server, backup, server.access(route)), ["role stranger is left as it is"])

@@ -32,6 +32,7 @@ from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.config.sections import Target
 from drkit.sources.interfaces.source_kind import VerifyCall
+from drkit.sources.postgres.dsn_databases import dsn_sources
 from drkit.sources.volumes import node_agent, steps
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.source import ClaimSource
@@ -127,8 +128,9 @@ class VolumeSite:
 
     def back_up(self, clock: Clock | None = None, **options: Any) -> SourceEntry:
         source = replace(self.cluster.source(self.node), **options)
-        self.descriptor = create_point(self.site, [source], clock or SystemClock(), PlainReporter()).descriptor
-        (self.entry,) = self.descriptor.sources
+        sources = [source, *dsn_sources(self.site.config)]
+        self.descriptor = create_point(self.site, sources, clock or SystemClock(), PlainReporter()).descriptor
+        (self.entry,) = (entry for entry in self.descriptor.sources if entry.name == source.name)
         return self.entry
 
     def extract(self) -> Path:

@@ -111,7 +111,7 @@ def test_all_digests_are_recorded_and_each_private_layer_is_read_once(cluster: C
 
     content, details = cluster.back_up()
     assert details.digests == {SHOP: [shop["digest"]], ADMIN: [admin["digest"]], full_image_name("nginx"): [DIGEST]}
-    assert (set(details.saved), details.always_pulled, details.warnings) == ({SHOP, ADMIN, PAUSE}, [SHOP], [])
+    assert (set(details.saved), details.always_pulled, details.gaps) == ({SHOP, ADMIN, PAUSE}, [SHOP], {})
     assert list_archived_images(io.BytesIO(content)) == {SHOP, alias, ADMIN, PAUSE}
     base = json.loads(cluster.blobs.contents[shop["digest"]])["layers"][0]["digest"]
     assert content.count(cluster.blobs.contents[base]) == 1
@@ -144,7 +144,7 @@ def test_image_that_no_pod_runs_is_taken_from_any_node(cluster: Cluster, user: s
     else:
         cluster.declare(user, SHOP)
     content, details = cluster.back_up()
-    assert (read_index(content), details.digests, details.warnings) == ([(SHOP, shop["digest"])], {}, [])
+    assert (read_index(content), details.digests, details.gaps) == ([(SHOP, shop["digest"])], {}, {})
 
 
 def test_image_that_no_node_has_is_reported_within_limits(cluster: Cluster) -> None:
@@ -192,7 +192,7 @@ def test_hostile_or_incomplete_image_costs_only_itself(cluster: Cluster) -> None
     assert dict(read_index(content)) == {"a.example/size:1": wrong_size["digest"], SHOP: shop["digest"]}
     assert list_archived_images(io.BytesIO(content)) == details.saved.keys()
     assert details.not_saved.keys() == {"a.example/garbage:1", ADMIN}
-    assert f"the image {ADMIN} is not saved: w1 has only its unpacked layers" in details.warnings[-1]
+    assert f"the image {ADMIN} is not saved: w1 has only its unpacked layers" in details.gaps[ADMIN]
 
 
 def test_worker_cannot_replace_an_image_of_another_node_or_one_named_by_digest(cluster: Cluster) -> None:

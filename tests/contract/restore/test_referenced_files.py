@@ -189,7 +189,7 @@ def test_a_missing_file_is_reported_before_anything_is_created(tmp_path: Path) -
     """The backup, the restore's plan and its preflight all name the node and the file."""
     vault = MemoryVault("cluster")
     entry = store_source(vault, ServerFilesSource(DirectoryNode(tmp_path / "k3s-mgr", CASES["flannel"])))
-    (warning,) = entry.details["warnings"]
+    (warning,) = entry.details["gaps"].values()
     assert f"k3s-mgr: a setting names {FILE}" in warning
     backup = make_backup([*reference_sources()[:2], entry])
     plan = resolve_restore(backup, target={})

@@ -43,9 +43,9 @@ REWRITE = "for file in files: os.pwrite(file, b'%020d' % rounds, 0)"
     [
         pytest.param("echo more >>a/log; echo new >a/new", [], id="appended and added"),
         pytest.param("echo more >>a/log; chmod 600 a/one", [], id="metadata"),
-        pytest.param("echo more >>a/log; echo x >>a/one; mv a/one a/done", [], id="an upload is finished"),
-        pytest.param("echo more >>a/log; rm a/one; echo new >a/one", [], id="replaced, perhaps with its inode"),
-        pytest.param("echo more >>a/log; rm b/one", [], id="removed elsewhere"),
+        pytest.param("echo more >>a/log; echo x >>a/one; mv a/one a/done", ["a/one"], id="an upload is finished"),
+        pytest.param("echo more >>a/log; rm a/one; echo new >a/one", ["a/one"], id="replaced, perhaps with its inode"),
+        pytest.param("echo more >>a/log; rm b/one", ["b/one"], id="removed elsewhere"),
         pytest.param("echo more >>a/log; echo ONE >b/one", [], id="the list of queries beside Prometheus's log"),
         pytest.param("echo more >>a/log; echo ONE >a/one", ["a/one"], id="pages and their log"),
         pytest.param("echo ONE >a/one; : >b/one", ["a/one", "b/one"], id="two files"),
@@ -75,7 +75,7 @@ def status_of_running(site: VolumeSite) -> list[Severity]:
 def test_growing_log_and_new_files_are_read_once_but_a_growing_store_is_noticed(site: VolumeSite) -> None:
     setup = "log = open('data.db', 'ab', 0); store = os.open('app.log', os.O_RDWR | os.O_CREAT)"
     with writing(site.root, setup, "log.write(b'line'); open(f'upload{rounds}', 'w').close()", rate=50):
-        assert site.back_up().details["warnings"] == []
+        assert site.back_up().details["copied_while_running"] == []
     assert len(site.repository.archives()) == 1
 
     with writing(site.root, setup, "log.write(b'line'); os.pwrite(store, b'%9d' % rounds * (rounds + 1), 0)"):
@@ -87,7 +87,7 @@ def test_rewritten_store_is_a_risk_until_it_is_stopped_accepted_or_dumped(site: 
     with writing(site.root, OPEN_STORE, REWRITE) as application, running_pod(site, application["pid"]):
         details = site.back_up().details
         assert details["copied_while_running"] == ["store/data", "store/index"]
-        assert "stop: true" in details["warnings"][0]
+        assert "stop: true" in site.descriptor.warnings[0]
         assert [finding.severity for finding in site.verify()] == [Severity.SKIPPED]
         assert status_of_running(site) == [Severity.ERROR]
 

@@ -21,10 +21,9 @@ def test_excluded_files_are_neither_stored_nor_watched_nor_deleted(site: VolumeS
         "a/keep": "",
         "a/previews.txt": "",
         "tagged/CACHEDIR.TAG": TAG,
-        "forged/CACHEDIR.TAG": "",
-        "forged/keep": "",
+        "tagged/thumbnail": "a program may tag a directory, but only the user leaves one out",
     }
-    left_out = ("a/previews/1", "a/b/c.tmp", "d.tmp", "tagged/thumbnail", "lost+found/1")
+    left_out = ("a/previews/1", "a/b/c.tmp", "d.tmp", "lost+found/1")
     for name, text in (kept | dict.fromkeys(left_out, "")).items():
         (site.root / name).parent.mkdir(parents=True, exist_ok=True)
         (site.root / name).write_text(text)
@@ -35,7 +34,7 @@ def test_excluded_files_are_neither_stored_nor_watched_nor_deleted(site: VolumeS
         (site.root / name).write_text("changed")
     assert site.back_up(exclude=("*/previews", "**/*.tmp")).linked == first.linked
     assert (first.details["files"], first.details["warnings"]) == (len(kept), [])
-    assert list(kind_of(first).describe(first))[1] == "left out by CACHEDIR.TAG: tagged"
+    assert "left out by exclude: */previews, **/*.tmp" in kind_of(first).describe(first)
 
     site.merge()
     assert site.steps.texts("warning") == []
@@ -73,8 +72,8 @@ def test_nested_mount_and_lost_disk_are_named(site: VolumeSite) -> None:
     with mounted(site.root, "-t", "tmpfs", "none"):
         (site.root / "my photos").mkdir()
         with mounted(site.root / "my photos", "-t", "tmpfs", "none"):
-            (warning,) = site.back_up().details["warnings"]
-    assert warning == f"{SOURCE}: on another file system, and not backed up: my photos"
+            gaps = site.back_up().details["gaps"]
+    assert gaps["my photos"].startswith("my photos is on another file system, and not backed up")
     (warning,) = site.back_up().details["warnings"]
     assert warning.endswith(f"no longer mounted at {site.root}")
 

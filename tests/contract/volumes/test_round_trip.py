@@ -119,8 +119,7 @@ def test_name_that_cannot_be_created_costs_only_itself(site: VolumeSite) -> None
     (site.root / "other").write_text("content")
     script = "for _ in $(seq 17); do mkdir $0; cd -P $0; done; echo deep >file"
     subprocess.run(["bash", "-ec", script, "d" * 250], cwd=site.root, check=True)
-    (warning,) = site.back_up().details["warnings"]
-    assert "nested too deeply to be restored" in warning
+    assert "nested too deeply to be restored" in site.back_up().details["gaps"]["long-paths"]
     for restore in (site.load, site.merge):
         site.lose_files()
         restore()

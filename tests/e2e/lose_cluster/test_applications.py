@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 
 import pytest
 
-from drkit_lab import postgres as lab_postgres
 from drkit_lab.postgres import LabPostgres
 from tests.support.applications import APPLICATIONS
 from tests.support.applications.application import Application
-from tests.support.applications.as_process import create_database, run_process
+from tests.support.applications.as_process import create_database, new_server, run_process
 from tests.support.applications.judge import Judge
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.site import Site
@@ -24,8 +19,8 @@ from tests.support.volume_site import volume_site
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
-# CI has a database and a volume. tests/e2e/undo/test_gate.py runs Prometheus there.
-IN_CI = [application for application in APPLICATIONS if application.name in {"miniflux", "gitea"}]
+# test_one_moment.py has the applications with files in CI, and tests/e2e/undo/test_gate.py has Prometheus.
+IN_CI = [application for application in APPLICATIONS if application.name == "miniflux"]
 
 
 @pytest.mark.parametrize("application", variants(APPLICATIONS, main=IN_CI), ids=lambda application: application.name)
@@ -36,7 +31,7 @@ def test_application_works_after_the_loss_of_its_data(
     start = partial(run_process, application, application.install(), tmp_path_factory.mktemp("application"))
 
     with volume_site(tmp_path_factory.mktemp("node")) as volume:
-        with new_server(site) as old:
+        with new_server(site.postgres.major) as old:
             if application.has_database:
                 create_database(application, old)
 
@@ -54,7 +49,7 @@ def test_application_works_after_the_loss_of_its_data(
 
         volume.lose_files()
 
-        with new_server(site) as new:
+        with new_server(site.postgres.major) as new:
             if application.has_database:
                 site.environment["SPARE_URL"] = new.address(application.name)
                 site.run("restore", "--to", "spare")
@@ -63,15 +58,6 @@ def test_application_works_after_the_loss_of_its_data(
 
             with start(volume=volume.root, server=new) as endpoint:
                 judge.assert_works(endpoint)
-
-
-@contextmanager
-def new_server(site: Site) -> Iterator[LabPostgres]:
-    """Run a server without any role or database, and delete its data afterwards."""
-    with tempfile.TemporaryDirectory() as directory:
-        Path(directory).chmod(0o755)
-        with lab_postgres.server(Path(directory), site.postgres.major) as server:
-            yield server
 
 
 def configure(site: Site, application: Application, server: LabPostgres) -> None:

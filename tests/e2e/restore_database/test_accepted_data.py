@@ -106,8 +106,8 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
         before = sql(STATE)
         entry = pod.back_up(preset=preset)
 
-    assert "the view app.forgotten is left out" in str(entry.details["warnings"])
-    assert "rounds `app`.`orders`.`weight`" in str(entry.details["warnings"])
+    assert "the view app.forgotten is left out" in str(entry.details["gaps"])
+    assert "rounds `app`.`orders`.`weight`" in str(entry.details["gaps"])
     verified = pod.verify(entry)
     assert (verified.problems, verified.refused, verified.warnings) == ((), (), ())
 
@@ -121,7 +121,7 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
             pod.run(preset, "-uapp", "-papp", "app", stdin="DELETE FROM people WHERE id = 1")
 
     assert "grant of `app`.`dropped`" in str(pod.warnings)
-    assert "loses the values of `app`.`moods`.`mood`" in str(entry.details["warnings"])
+    assert "loses the values of `app`.`moods`.`mood`" in str(entry.details["gaps"])
 
 
 def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
@@ -179,7 +179,7 @@ def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str)
 
         pod.env = plain
         entry = pod.back_up(preset=preset)
-        assert "only the databases of app@%" in entry.details["warnings"][0]
+        assert "only the databases of app@%" in str(entry.details["gaps"])
         assert pod.verify(entry) == ContentReport()
         sql("INSERT INTO app.t VALUES (2)")
         assert not pod.restore(entry)
@@ -202,7 +202,7 @@ def test_mariadb_with_its_own_settings_is_dumped_and_verified(pod: CommandPod, t
             ALTER TABLE mysql.proc DROP aggregate"""
         run_sql(pod, "mariadb", script)
         entry = pod.back_up(preset="mariadb")
-    routines, rounded = entry.details["warnings"]
+    routines, rounded = entry.details["gaps"].values()
     assert "mariadb-upgrade has not run" in routines
     assert "rounds `app`.`orders`.`n`" in rounded
     assert pod.verify(entry) == ContentReport()

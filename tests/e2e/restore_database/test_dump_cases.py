@@ -215,7 +215,7 @@ def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseSer
     old_server.sql("create database drkit_drill", "postgres")
     with standby(old_server.postgres, old_server.directory / "standby") as dsn:
         backup = back_up(NetworkDatabase(dsn.with_database(NAME), ()))
-    assert_reported(backup.entry.details["warnings"], ["will be empty: public.basket"])
+    assert_reported([*backup.entry.details["gaps"].values()], ["will be empty: public.basket"])
     new_server.clear()
     assert backup.restore(new_server.access()).refused == []
     assert new_server.sql("table basket") == []

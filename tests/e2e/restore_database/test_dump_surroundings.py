@@ -182,10 +182,10 @@ def test_omissions_of_pg_dump_are_named(source: CaseServer, target: CaseServer) 
         create server remote foreign data wrapper postgres_fdw;
         create user mapping for public server remote options (user 'reader');
         create subscription feed connection 'host=/none' publication stock with (connect = false)""")
-    warnings = back_up(source.access(user="shop")).entry.details["warnings"]
-    assert_reported(warnings, [r"function own\(\) .*subscription feed .*user mapping public on server remote"])
+    gaps = back_up(source.access(user="shop")).entry.details["gaps"]
+    assert_reported([gaps["objects"]], [r"function own\(\) .*subscription feed .*user mapping public on server remote"])
     backup = back_up(source.access())
-    assert_reported(backup.entry.details["warnings"], [r"leaves out function own\(\) \(in a system schema\);"])
+    assert_reported([*backup.entry.details["gaps"].values()], [r"leaves out function own\(\) \(in a system schema\);"])
     assert_reported(backup.restore(target.access()).warnings, ['subscription "feed" is disabled'])
 
 

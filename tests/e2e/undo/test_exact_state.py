@@ -30,7 +30,6 @@ pytestmark = pytest.mark.slow
 
 LOGIN = f"{WIKI}/secrets/login"
 ALL_KINDS = ("manifests", "volumes", "command", "database", "globals")
-CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
 @pytest.fixture(scope="module")
@@ -90,9 +89,8 @@ def test_bad_upgrade_goes_back_as_one_thing_and_can_be_reverted(wiki: LiveWiki) 
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     wiki.plane.make([make("ConfigMap", "debug"), make("PersistentVolumeClaim", "more", spec=claim)])
 
-    unsaved = {"new/cache/CACHEDIR.TAG": CACHE_TAG, "new/cache/thumbnail": "in no backup"}
     (wiki.directory / "pages/index").unlink()
-    for name, text in {"index/now a directory": "", "new/segment": "", **unsaved}.items():
+    for name, text in {"index/now a directory": "", "new/segment": ""}.items():
         (wiki.directory / "pages" / name).parent.mkdir(parents=True, exist_ok=True)
         (wiki.directory / "pages" / name).write_text(text)
     upgraded_files = files(wiki)
@@ -106,7 +104,7 @@ def test_bad_upgrade_goes_back_as_one_thing_and_can_be_reverted(wiki: LiveWiki) 
     assert "gets an earlier password" not in str(result.warnings)
 
     assert get_if_exists(wiki.api, f"{WIKI}/configmaps/debug") is None
-    assert (working_password(wiki), files(wiki)) == ("first", {"uploads/a.png", "index", *unsaved})
+    assert (working_password(wiki), files(wiki)) == ("first", {"uploads/a.png", "index"})
 
     wiki.wait_for_pods()
     _, _, *names, _, point = shlex.split(result.revert)

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from drkit.common import process
+from drkit_lab import postgres as lab_postgres
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres
 from tests.support.applications.application import PASSWORD, Application, Endpoint, Place, database_statements
 from tests.support.waiting import until
 
 _START_SECONDS = 300
+
+
+@contextmanager
+def new_server(major: int) -> Iterator[LabPostgres]:
+    """Run a server without any role or database, and delete its data afterwards."""
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        with lab_postgres.server(Path(directory), major) as server:
+            yield server
 
 
 def create_database(application: Application, server: LabPostgres) -> None:
