@@ -46,7 +46,12 @@ _PARALLEL_NODES = 8
 _LOGIN_SECONDS = 60.0
 _START_SECONDS = 120
 _MAX_OUTPUT_BYTES = 64 * 1024
-_SCRIPT = 'su -s /bin/sh "$1" -c "$2" >/dev/null && cat /etc/ssh/ssh_host_*_key.pub'
+
+# Runs a command as a user, and prints the host keys.
+_SCRIPT = """set -e
+HOME=$(getent passwd "$1" | cut -d: -f6) setpriv --reuid="$1" --regid="$(id -g "$1")" --clear-groups sh -c "$2" >&2
+cat /etc/ssh/ssh_host_*_key.pub
+"""
 
 _log = logging.getLogger(__name__)
 

@@ -367,8 +367,8 @@ class VaultWriter:
         """Report the warnings of a stored source, and return its entry without the archive's fields."""
         entry = self._new_entry(source, started, ended).replace(file=source.file_name, details=details)
 
-        kind = kind_of(entry)
-        warnings = [*kind.warnings(entry), *(f"{source.name}: {gap}" for gap in kind.gaps(entry).values())]
+        gaps = [f"{source.name}: {gap}" for gap in Details.of(entry).gaps.values()]
+        warnings = [*kind_of(entry).warnings(entry), *gaps]
         for warning in map(shorten, first_lines(warnings, _MAX_WARNINGS)):
             self.warnings.append(warning)
             self._reporter.warn(warning)

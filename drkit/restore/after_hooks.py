@@ -18,6 +18,7 @@ from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.interfaces.source import AfterHook, Details
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.target.admin_api import admin_api
 
@@ -64,6 +65,9 @@ class RunAfterHook(Step):
 
     def describe(self) -> str:
         return f"run the backup's hook `after` in {describe_workload(self.workload)}"
+
+    def list_changes(self, context: RestoreContext) -> list[PlannedChange]:  # noqa: ARG002 - as in ``Step``
+        return [PlannedChange(self.describe())]
 
     def is_skipped(self, context: RestoreContext) -> bool:
         return self.recorded_in in context.given_up

@@ -25,6 +25,8 @@ class Mount(NamedTuple):
     source: str
     """The name of a claim, or the path of a hostPath. ``{}`` stands for the application's name."""
     sub_path: str = ""
+    read_only: bool = False
+    """Whether the pod only reads it. The owner then uploads its files over SSH."""
 
 
 _CLAIM = Mount("web", "/data", "data")
@@ -39,6 +41,7 @@ LAYOUTS = {
     "sub-paths": [_CLAIM._replace(sub_path="a"), Mount("web", "/extra", "data", "b")],
     "shared-claim": [_CLAIM, Mount("worker", "/extra", "data")],
     "claim-and-host-path": [_CLAIM, _HOST_PATH._replace(target="/extra")],
+    "read-only-host-path": [_CLAIM, _HOST_PATH._replace(target="/extra", read_only=True)],
     "volume-inside-host-path": [_CLAIM, Mount("worker", "/extra", "/mnt/{}")],
 }
 SERVERS = ("postgres", "mariadb")
@@ -190,7 +193,12 @@ class Application:
             "command": ["sh", "-ec", _PROGRAMS[program]],
             "env": [{"name": key, "value": value} for key, value in (_image_variables() | variables).items()],
             "volumeMounts": [
-                {"name": f"v{sources.index(mount.source)}", "mountPath": mount.target, "subPath": mount.sub_path}
+                {
+                    "name": f"v{sources.index(mount.source)}",
+                    "mountPath": mount.target,
+                    "subPath": mount.sub_path,
+                    "readOnly": mount.read_only,
+                }
                 for mount in mounts
             ],
         }

@@ -31,6 +31,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.config.sections import Target
+from drkit.sources.interfaces.source_discovery import InventoryReport
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.dsn_databases import dsn_sources
 from drkit.sources.volumes import node_agent, steps
@@ -106,6 +107,7 @@ class VolumeSite:
         self.cluster = cluster
         self.directory = directory
         self.node: Node = LocalNode("k3s-w1")
+        self.inventory = InventoryReport()
         cluster.bind()
         (directory / "passphrase").write_text("only for this test\n")
         self.configure()
@@ -129,7 +131,8 @@ class VolumeSite:
     def back_up(self, clock: Clock | None = None, **options: Any) -> SourceEntry:
         source = replace(self.cluster.source(self.node), **options)
         sources = [source, *dsn_sources(self.site.config)]
-        self.descriptor = create_point(self.site, sources, clock or SystemClock(), PlainReporter()).descriptor
+        outcome = create_point(self.site, sources, clock or SystemClock(), PlainReporter(), inventory=self.inventory)
+        self.descriptor = outcome.descriptor
         (self.entry,) = (entry for entry in self.descriptor.sources if entry.name == source.name)
         return self.entry
 

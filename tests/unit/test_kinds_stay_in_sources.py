@@ -29,6 +29,8 @@ OTHER_MEANINGS = {
     ("target/traffic/external_dns.py", "command"): "a field of Kubernetes",
     ("cluster/workloads/", "volumes"): "a field of Kubernetes",
     ("cluster/workloads/", "command"): "a field of Kubernetes",
+    ("backup/enroll_nodes.py", "volumes"): "a field of Kubernetes",
+    ("backup/enroll_nodes.py", "command"): "a field of Kubernetes",
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
     ("restore/rehearsal/forecast.py", "volumes"): "Hetzner's block storage",

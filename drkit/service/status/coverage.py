@@ -21,7 +21,8 @@ from drkit.service.status.accepted_risks import RISK
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.findings import risk
 from drkit.service.status.model import ACCEPTABLE
-from drkit.sources.kinds import kind_of, namespace_of
+from drkit.sources.interfaces.source import Details
+from drkit.sources.kinds import namespace_of
 from drkit.vault.points.applications import VOLUME_TYPES, Application, DataItem, Protection
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.site import Site
@@ -41,7 +42,7 @@ def read_gaps(site: Site, catalog: Catalog, backups: Recoverability) -> dict[str
 
         with suppress(DrkitError):  # an unreachable vault and a damaged descriptor have their own findings
             for entry in open_descriptor(point, site.vaults, site.verifier).sources:
-                if entry.name in names and (found := kind_of(entry).gaps(entry)):
+                if entry.name in names and (found := Details.of(entry).gaps):
                     gaps.setdefault(entry.name, {}).update(found)
 
     return gaps
@@ -77,10 +78,10 @@ def check_coverage(facts: StatusFacts) -> Iterator[Finding]:
         for item in application.all_data:
             if item.protection is Protection.NOT_COVERED and item.type not in VOLUME_TYPES:
                 message = f"{application.name} has data in no backup: {item.type} {item.name}: {item.reason}"
-                yield _acceptable(outside_risk(application.name, item.name), message, item.hint)
+                yield _acceptable(outside_risk(application.name, item.name), message, item.hint, "offers to back it up")
 
     for gap in _list_gaps(facts):
-        yield _acceptable(gap.name, f"{gap.source}: {gap.text}", "drkit backup")
+        yield _acceptable(gap.name, f"{gap.source}: {gap.text}", "drkit backup", "once that is fixed")
 
 
 def _check_volumes(facts: StatusFacts) -> Iterator[Finding]:
@@ -94,10 +95,13 @@ def _check_volumes(facts: StatusFacts) -> Iterator[Finding]:
         yield risk(f"volume/{claim}", message, hint)
 
 
-def _acceptable(name: str, message: str, remedy: str) -> Finding:
+def _acceptable(name: str, message: str, command: str, comment: str) -> Finding:
+    """Return a risk whose hint has the command that fixes it, if there is one, and the one that accepts it."""
     accept = shlex.join(["drkit", "accept", f"{RISK}/{name}"])
-    hint = f"{remedy}  # or, to do without it: {accept}" if remedy else f"{accept}  # if it is protected otherwise"
-    return risk(name, message, hint, code=ACCEPTABLE)
+
+    if command:
+        return risk(name, message, f"{command}  # {comment}; or do without: {accept}", code=ACCEPTABLE)
+    return risk(name, message, f"{accept}  # if it is protected otherwise", code=ACCEPTABLE)
 
 
 def outside_risk(application: str, place: str) -> str:

@@ -150,10 +150,6 @@ class SourceKind(Generic[D]):
         """Return the warnings about a new backup."""
         return Details.of(entry).warnings
 
-    def gaps(self, entry: SourceEntry) -> Mapping[str, str]:
-        """Return what a backup does not cover, as in ``Details.gaps``. Each is a risk in ``drkit status``."""
-        return Details.of(entry).gaps
-
     def summarize(self, entry: SourceEntry) -> str:
         """Return a few words about the content, for the output of ``drkit backup``."""
         return ""

@@ -24,7 +24,7 @@ from drkit.sources.interfaces.linked_source import LinkedKind, Pause, Repository
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
-from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, QUIET_HINT, TORN, VolumeDetails
+from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, QUIET_HINT, VolumeDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
@@ -107,13 +107,6 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
         from drkit.sources.volumes.pause import find_pauses
 
         return find_pauses(sources)
-
-    def gaps(self, entry: SourceEntry) -> Mapping[str, str]:
-        volume = self.details.of(entry)
-        if not volume.copied_while_running:
-            return volume.gaps
-
-        return {**volume.gaps, TORN: f"it was {volume.describe_torn_files()}; {QUIET_HINT}"}
 
     def summarize(self, entry: SourceEntry) -> str:
         volume = self.details.of(entry)

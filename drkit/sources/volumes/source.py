@@ -26,7 +26,7 @@ from drkit.config.volume_section import VolumeHooks
 from drkit.sources.interfaces.linked_source import LinkedSource, Transfer, TransferCall
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, OpenedAccess, VolumeDirectory
-from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.details import QUIET_HINT, TORN, VolumeDetails
 from drkit.sources.volumes.disk import count_files, measure_bytes, require_disk
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.vault.local_state import record_path
@@ -238,6 +238,10 @@ class ClaimSource(LinkedSource):
             unreadable={printable_name(name): printable_name(reason) for name, reason in stored.unreadable.items()},
             gaps={printable_name(name): printable_name(reason) for name, reason in stored.left_out.items()},
         )
+
+        if details.copied_while_running:
+            torn = f"it was {details.describe_torn_files()}; {QUIET_HINT}"
+            details = details.replace(gaps={**details.gaps, TORN: torn})
 
         texts = [printable_name(text) for text in dict.fromkeys((*warnings, *stored.warnings))]
         return details.replace(warnings=[f"{self.name}: {text}" for text in texts])

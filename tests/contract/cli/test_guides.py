@@ -33,7 +33,7 @@ def test_quick_start_then_verification_and_the_recovery_key(
     page = document("docs/quick-start.md")
     address = r"postgresql://USER:PASSWORD@HOST/(\w+)"
     page = replace(page, text=re.sub(address, lambda url: f"'{site.postgres.address(databases[url[1]])}'", page.text))
-    init, status, restore = fill_in(page, {"shop_restored": databases["shop_restored"]}).blocks
+    init, status, _accept, restore = fill_in(page, {"shop_restored": databases["shop_restored"]}).blocks
 
     assert "AT RISK" in site.run_block(init).out
     with sink() as receiver:

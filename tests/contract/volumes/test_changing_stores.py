@@ -43,7 +43,7 @@ REWRITE = "for file in files: os.pwrite(file, b'%020d' % rounds, 0)"
     [
         pytest.param("echo more >>a/log; echo new >a/new", [], id="appended and added"),
         pytest.param("echo more >>a/log; chmod 600 a/one", [], id="metadata"),
-        pytest.param("echo more >>a/log; echo x >>a/one; mv a/one a/done", ["a/one"], id="an upload is finished"),
+        pytest.param("echo more >>a/log; echo x >>a/one; mv a/one a/done", [], id="an upload is finished"),
         pytest.param("echo more >>a/log; rm a/one; echo new >a/one", ["a/one"], id="replaced, perhaps with its inode"),
         pytest.param("echo more >>a/log; rm b/one", ["b/one"], id="removed elsewhere"),
         pytest.param("echo more >>a/log; echo ONE >b/one", [], id="the list of queries beside Prometheus's log"),

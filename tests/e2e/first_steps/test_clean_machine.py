@@ -42,7 +42,7 @@ def test_installation_and_quick_start(machine: AdminMachine) -> None:
     machine.type(f"cd {CLONE}\n{install_commands()}")
     machine.type(CREATE_SHOP, [SUDO])
 
-    init, status, restore = fill_in(document("docs/quick-start.md"), {"USER:PASSWORD@HOST": LOGIN}).blocks
+    init, status, accept, restore = fill_in(document("docs/quick-start.md"), {"USER:PASSWORD@HOST": LOGIN}).blocks
     with sink(host_address(machine)) as inbox:
         answers: Answers = [
             ("Name for these backups", ""),
@@ -58,6 +58,7 @@ def test_installation_and_quick_start(machine: AdminMachine) -> None:
 
         # This test has no second machine, so it declares the default directory to be one.
         machine.type("drkit init --offsite")
+        machine.type(accept.text)
         assert "shop: SAFE" in machine.type(status.text)
 
     machine.type(restore.text)

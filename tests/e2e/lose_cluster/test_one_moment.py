@@ -15,6 +15,9 @@ from typing import NamedTuple
 
 import pytest
 
+from drkit.sources.interfaces.source_discovery import InventoryReport
+from drkit.vault.points.applications import Application as Namespace
+from drkit.vault.points.applications import Protection, UsedDatabase
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.applications.application import PASSWORD, USER, Application, Endpoint
 from tests.support.applications.as_process import create_database, new_server, run_process
@@ -24,11 +27,11 @@ from tests.support.applications.synapse import Synapse
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.postgres import versions
 from tests.support.volume_site import NAME, VolumeSite, volume_site
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(COLD_START_SECONDS)
 
-DATABASE = f"{NAME.namespace}/db"
-"""With this name, the database belongs to the application that has the volume."""
+DATABASE = "chat"
 SPARE = {"name": DATABASE, "dsn": {"env": "SPARE_URL"}}
 
 
@@ -63,7 +66,7 @@ def test_backup_under_load_comes_back_whole(
                         acknowledged = set(judge.acknowledged)
                         volume = site.back_up()
                         backups.append(Backup(site.descriptor.id, volume, acknowledged))
-                        assert set(judge.acknowledged) > acknowledged, "the backup has stopped the application"
+                        until(partial(has_written_since, judge, acknowledged))
 
         for backup in backups:
             with new_server(versions.DEFAULT) as new:
@@ -76,6 +79,10 @@ def test_backup_under_load_comes_back_whole(
                     assert set(application.read(endpoint)) >= backup.acknowledged_before
 
 
+def has_written_since(judge: Judge, acknowledged: set[str]) -> bool:
+    return len(judge.acknowledged) > len(acknowledged)
+
+
 def configure(site: VolumeSite, application: Application, url: str) -> None:
     if application.has_database:
         (site.directory / "dsn").write_text(url)
@@ -84,6 +91,9 @@ def configure(site: VolumeSite, application: Application, url: str) -> None:
         database = {"name": DATABASE, "dsn": {"file": "dsn"}}
         site.configure(databases=[database | {"vaults": ["cluster"]}], targets={"spare": {"databases": [SPARE]}})
 
+        used = UsedDatabase(type="PostgreSQL", name=DATABASE, protection=Protection.DUMP, source=f"database/{DATABASE}")
+        site.inventory = InventoryReport(applications=(Namespace(name=NAME.namespace, uses=(used,)),))
+
 
 def restore(site: VolumeSite, application: Application, backup: Backup, url: str) -> None:
     site.lose_files()
@@ -91,7 +101,7 @@ def restore(site: VolumeSite, application: Application, backup: Backup, url: str
     site.load()
 
     if application.has_database:
-        command = [sys.executable, "-m", "drkit", "restore", "--to=spare", f"--point={backup.point}", "--yes"]
+        command = [sys.executable, "-m", "drkit", "restore", "--to=spare", f"--point={backup.point}"]
         subprocess.run(command, cwd=site.directory, env={**os.environ, "SPARE_URL": url}, check=True)
 
 

@@ -38,8 +38,12 @@ def write(world: World, app: Application) -> bool:
         upload = world.new_value(app.name)
         name = "page" if mount.target == "/data" else "index"
 
-        script = f"cd {mount.target}; echo {page} >{name}; mkdir -p uploads; echo {upload} >uploads/{upload}"
-        has_written |= world.cluster.run_in_pod(app.name, mount.workload, script)
+        script = f"echo {page} >{name}; mkdir -p uploads; echo {upload} >uploads/{upload}"
+
+        if not mount.read_only:
+            has_written |= world.cluster.run_in_pod(app.name, mount.workload, f"cd {mount.target}; {script}")
+        elif has_written:  # so its pod runs, and the directory exists
+            world.cluster.nodes[app.node].run(f"cd {mount.source}; {script}")
 
     return _run_sql(world, app, f"insert into notes values ('{world.new_value(app.name)}')") or has_written
 

@@ -45,6 +45,8 @@ SOCKETS = Path("/run/sockets")
 """Has a directory for each namespace. A pod with a readiness probe is ready once a socket there accepts connections."""
 LOGS = Path("/var/log/pods")
 
+_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+"""What containerd sets if an image has no PATH."""
 _PORT = 10250
 _STARTUP_SECONDS = 15.0
 _HEARTBEAT_SECONDS = 10.0
@@ -141,7 +143,7 @@ class Pod(threading.Thread):
             directory.mkdir(parents=True, exist_ok=True)
 
         variables = [f"{variable['name']}={variable['value']}" for variable in self._container.get("env", ())]
-        prefix = f"echo $$ >{cgroup}/cgroup.procs && exec env -i {shlex.join(variables)}"
+        prefix = f"echo $$ >{cgroup}/cgroup.procs && exec env -i PATH={_PATH} {shlex.join(variables)}"
         log = LOGS / f"{self._namespace}_{self._entrance.name}"
         script = f"{prefix} {shlex.join(self._sandbox_command(mounts))} 3>&1 >>{log} 2>&1"
 
@@ -221,7 +223,7 @@ class Pod(threading.Thread):
 
             source = self._directory_of(volumes[mount["name"]]) / mount.get("subPath", "")
             source.mkdir(exist_ok=True)
-            options += ["--bind", str(source), mount["mountPath"]]
+            options += ["--ro-bind" if mount.get("readOnly") else "--bind", str(source), mount["mountPath"]]
 
         return options
 

@@ -188,9 +188,10 @@ def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:
     validator = jsonschema.Draft202012Validator(config_schema())
     yaml = YAML(typ="safe")
     single = render_config(DiscoveredCluster(name="shop", database="shop"))
+    without_schedule, _, _ = single.partition("\nschedule:")
     short_forms = 'schedule: {prune: "0 1 * * *", limit: 2h, verify: null}\ndrills: {hours: 01:00-05:00}'
     shipped = (ROOT / "cronjobs/examples/values.yaml").read_text()
-    for text in (render_config(REFERENCE), single + short_forms, shipped):
+    for text in (render_config(REFERENCE), single, without_schedule + short_forms, shipped):
         validator.validate(yaml.load(text))
     assert not validator.is_valid(yaml.load(single.replace("keep:", "kep:")))
 

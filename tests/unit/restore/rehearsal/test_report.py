@@ -44,9 +44,8 @@ def record_of(*checks: Check) -> RehearsalRecord:
 @pytest.mark.parametrize(
     ("checks", "outcome", "exit_code"),
     [
-        ((SHOP, BLOCKED), Outcome.PASSED, 0),
-        ((DNS, BLOCKED), Outcome.NOT_JUDGED, 13),
-        ((SHOP, BLOCKED.replace(aspect=Aspect.NAMES)), Outcome.NOT_JUDGED, 13),
+        ((SHOP, BLOCKED), Outcome.NOT_JUDGED, 3),
+        ((SHOP, DNS), Outcome.PASSED, 0),
         ((SHOP.replace(application="worker"), BLOCKED.replace(application="kube-system")), Outcome.PASSED, 0),
         ((SHOP, BLOCKED, BROKEN), Outcome.FAILED, 13),
     ],

@@ -32,7 +32,7 @@ VOLUME = source("volumes/blog/files", linked=LinkedArchive(repository="r", archi
     [
         ({}, AT_RISK, "database/billing, volumes/blog/files"),
         ({"copies": {"near": HETZNER | {"volumes": True}}}, AT_RISK, "database/billing, volumes/blog/files"),
-        ({"copies": {"far": BACKBLAZE}}, SAFE, "volumes/blog/files"),
+        ({"copies": {"far": BACKBLAZE}}, AT_RISK, "volumes/blog/files"),
         ({"copies": {"far": BACKBLAZE | {"volumes": True}}}, SAFE, ""),
         ({"vaults": {"databases": BOX | {"url": "ssh://borg@nas.example/./db"}}}, SAFE, ""),
         ({"cluster": {}}, SAFE, ""),

@@ -12,11 +12,12 @@ from drkit.common import unreadable_records
 from drkit.common.findings import Finding
 from drkit.common.values import from_document, to_document
 from drkit.restore.rehearsal.proof import read_results
-from drkit.restore.rehearsal.record import RehearsalRecord, group_checks, save_record
+from drkit.restore.rehearsal.record import Check, RehearsalRecord, group_checks, save_record
 from drkit.service.monitor.alerts import SentAlert, alerts_from_status
 from drkit.service.monitor.prometheus import render_metrics
+from drkit.service.status.accepted_risks import record_acceptance, risk_name
 from drkit.service.status.assess import assess_status
-from drkit.service.status.facts import JobFacts, RehearsalFacts
+from drkit.service.status.facts import Answer, JobFacts, RehearsalFacts
 from drkit.service.status.model import AT_RISK, NOT_REHEARSED, SAFE, ClusterStatus
 from drkit.service.status.report import render_status_html, render_status_text, summarize_activity
 from tests.support.builders import NOON, point, source
@@ -52,7 +53,7 @@ def status_after(*records: RehearsalRecord, scheduled: bool = True, **facts: Any
         pytest.param([rehearsed(NOON, is_proof=False)], NOT_REHEARSED, NOT_REHEARSED, id="older point"),
         pytest.param([FAILED, rehearsed(NOON + 9 * DAY)], AT_RISK, AT_RISK, id="wrong clock"),
         pytest.param(
-            [rehearsed(NOON, applications=group_checks([ISOLATED_WIKI]))], AT_RISK, NOT_REHEARSED, id="nothing judged"
+            [rehearsed(NOON, applications=group_checks([ISOLATED_WIKI]))], AT_RISK, AT_RISK, id="nothing judged"
         ),
     ],
 )
@@ -76,13 +77,22 @@ def test_failed_application_is_named_and_measures_no_rto() -> None:
     assert dict(summarize_activity(status))["RTO of a full restore"].startswith("7 min")
 
 
-def test_application_that_was_not_judged_stands_beside_the_verdict() -> None:
-    as_from_the_chart = from_document(ClusterStatus, to_document(status_after(rehearsed(NOON, ISOLATED_WIKI))))
+@pytest.mark.parametrize(("check", "name"), [(ISOLATED_WIKI, "rehearsal/wiki"), (BROKEN_WIKI, "rehearsal/wiki/failed")])
+def test_application_that_has_not_passed_is_a_risk_until_it_is_accepted(check: Check, name: str) -> None:
+    as_from_the_chart = from_document(ClusterStatus, to_document(status_after(rehearsed(NOON, check))))
+    (finding,) = (finding for finding in as_from_the_chart.findings if finding.is_failure)
+    assert (as_from_the_chart.verdict, risk_name(finding)) == (AT_RISK, name)
 
-    headline, *lines = render_status_text(as_from_the_chart)
-    assert headline == "docfast: SAFE (not judged: wiki)"
-    assert "needs login.example.org:443" in "".join(lines)
-    assert "Not judged: wiki" in render_status_html(as_from_the_chart)
+    record_acceptance("docfast", [name], NOON)
+    accepted = status_after(accepted_risks={name: NOON})
+    assert next(render_status_text(accepted)) == f"docfast: SAFE (accepted: {name})"
+    assert accepted.restorable.answer is Answer.YES
+
+
+def test_accepted_limit_of_the_rehearsal_does_not_hide_a_failure() -> None:
+    record_acceptance("docfast", ["rehearsal/wiki"], NOON)
+
+    assert status_after(FAILED, accepted_risks={"rehearsal/wiki": NOON}).verdict == AT_RISK
 
 
 @pytest.mark.parametrize(("verified", "word"), [((), "read"), (("datastore",), "restored")])

@@ -15,6 +15,13 @@ SERVICES = [
     thing("Namespace", "data"),
     thing("Service", "shop/db", spec={"clusterIP": "10.43.0.7"}),
     thing("Service", "shop/managed", spec={"externalName": "db.provider.example"}),
+    thing("Service", "shop/by-hand", spec={"clusterIP": "None"}),
+    thing(
+        "EndpointSlice",
+        "shop/by-hand-1",
+        labels={"kubernetes.io/service-name": "by-hand"},
+        endpoints=[{"addresses": ["192.0.2.8"]}],
+    ),
 ]
 
 
@@ -33,6 +40,7 @@ def pod_with(**container: object) -> Object:
         ({"URL": "postgres://db.example.org/shop?password=p@ss.word"}, ["db.example.org"]),
         ({"TOKEN_BITBUCKET": "0123456789abcdef"}, []),
         ({"S3" * 500_000: "photos"}, []),
+        ({"PGHOST": "by-hand"}, ["192.0.2.8"]),
         ({"PGHOST": "managed"}, ["db.provider.example"]),
         ({"DB_HOST": "db", "REDIS_HOST": "cache.data", "PGHOST": "10.43.0.7", "MYSQL_HOST": "127.0.0.1"}, []),
         ({"URL": "postgres://shop@db.data.svc.cluster.local/shop", "HOME_PAGE": "https://example.org"}, []),
@@ -53,6 +61,14 @@ def test_data_outside_the_cluster_is_listed_as_not_covered(variables: dict[str, 
     listed = {f"shop/{name}": "not covered: it is outside the cluster" for name in expected}
     assert protections(discovery(pod, *SERVICES)) == listed
     assert protections(discovery(with_secret, secret, *SERVICES)) == listed
+
+
+def test_url_is_found_in_a_cron_job_that_builds_it_from_other_variables() -> None:
+    variables = [{"name": "SERVER", "value": "db.example.org"}, {"name": "URL", "value": "postgres://$(SERVER)/shop"}]
+    template = {"spec": {"containers": [{"name": "main", "env": variables}]}}
+    job = thing("CronJob", "shop/report", spec={"jobTemplate": {"spec": {"template": template}}})
+
+    assert list(protections(discovery(job))) == ["shop/db.example.org"]
 
 
 def test_database_with_a_connection_string_in_the_configuration_is_covered(monkeypatch: pytest.MonkeyPatch) -> None:

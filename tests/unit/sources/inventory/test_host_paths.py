@@ -44,17 +44,24 @@ def local_volume(path: Path, node: str = NODE) -> Object:
     return thing("PersistentVolume", "pv-data", spec=spec)
 
 
-def test_outermost_writable_directory_is_backed_up_once(disk: Path) -> None:
+def test_outermost_directory_is_backed_up_once(disk: Path) -> None:
     call = on_nodes(
         workload("shop/web", pod_spec(f"{disk}/app/uploads", f"{disk}/app/")),
-        workload("shop/reader", pod_spec(str(disk), readOnly=True)),
+        workload("blog/reader", pod_spec(f"{disk}/app/uploads", readOnly=True)),
         workload("tools/browser", pod_spec(str(disk), subPath="app")),
     )
 
     (source,) = claim_sources(call)
     assert str(source.host) == f"{NODE}:{disk}/app"
     assert source.name == f"volumes/shop/hostpath_var_tmp_{disk.name.replace('_', '%5F')}_app"
-    assert [item.source for app in report_inventory(call).applications for item in app.data] == [source.name] * 2
+    assert [item.source for app in report_inventory(call).applications for item in app.data] == [source.name] * 3
+
+
+def test_directory_that_is_only_read_is_backed_up_unless_it_may_be_installed(disk: Path) -> None:
+    call = on_nodes(workload("shop/web", pod_spec(f"{disk}/app", "/usr/share/doc", readOnly=True)))
+
+    assert backed_up(call) == [f"{NODE}:{disk}/app"]
+    assert [volume.claim for volume in report_inventory(call).uncovered] == ["hostpath_usr_share_doc"]
 
 
 def test_directory_inside_another_is_backed_up_once_with_its_own_options(disk: Path) -> None:

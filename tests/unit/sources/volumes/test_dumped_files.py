@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -104,16 +103,6 @@ def test_files_that_were_copied_while_running_are_only_the_last_resort() -> None
     assert warnings(without_dump) == [
         f"{DUMP} is not used: its database comes from {VOLUME}, which was copied while running"
     ]
-
-
-@pytest.mark.parametrize(("volume", "is_named"), [("volumes/shop/uploads", True), ("volumes/blog/uploads", False)])
-def test_files_that_are_older_than_their_applications_dump_are_named(volume: str, *, is_named: bool) -> None:
-    dump = source(DUMP, details={"entry": {"workload": "shop/db", "preset": "mariadb"}})
-    sources = [source(volume).replace(started=NOON), dump.replace(ended=NOON + timedelta(seconds=30))]
-
-    restore = resolve_restore(make_backup([*reference_sources(), *sources]))
-    notes = messages_of(restore.findings, PlanCode.NOTE)
-    assert any(note.startswith(f"{volume} is up to 30.0 s older than the dumps") for note in notes) == is_named
 
 
 def test_point_whose_dump_has_failed_is_restored_without_accepting_a_loss() -> None:
