@@ -116,7 +116,7 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
         reporter.warn(f"{expiry.message}: {expiry.hint}")
 
     discovery = start_discovery(site.config, wait_for_api=True)
-    if enroll_new_nodes(discovery, reporter):
+    if not request.scope and enroll_new_nodes(discovery, reporter):
         discovery = start_discovery(site.config)
 
     # This precedes the point, which a new machine could not open with an outdated configuration.

@@ -21,6 +21,7 @@ from playwright.sync_api import Browser, Page, expect
 from psycopg import sql
 
 from drkit.common.values import from_document
+from drkit.config.loader import update_config
 from drkit.restore.rehearsal.record import save_record
 from drkit.service.console.known_requests import KNOWN_REQUESTS
 from drkit.service.console.server.console_app import create_app
@@ -260,7 +261,12 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
         api.objects["/api/v1/configmaps"][0]["data"] = {"url": value}
         site.run("backup", "manifests")
 
+    # The nodes of this cluster do not exist, so the job gets only the database.
+    with_cluster = site.config.read_text()
+    update_config(site.config, {("cluster", "kubeconfig"): None})
     site.run("schedule", "once", "backup")
+    site.config.write_text(with_cluster)
+
     restore = site.run("restore", "--to", "spare", "--only", "database/shop", "--json").json()["restore"]
 
     (application,) = (

@@ -141,7 +141,10 @@ class Story:
 
         if day.kill:
             yield _Message("failure", f"the job {day.kill.job} failed")
-            yield _Message("success", f"the job {day.kill.job} failed")
+
+            # The backup that succeeds reports its news in the same message.
+            has_news = day.kill.job == "backup" and (day.install or day.delete)
+            yield _Message("info" if has_news else "success", f"the job {day.kill.job} failed")
 
         if day.install:
             yield _Message("info", f"backed up from now on: volumes/{day.install}/data")
@@ -160,9 +163,8 @@ class Story:
             ends_quiet_week = "test notification" in text and self._number - self._last_message_day >= _WEEK
             self._last_message_day = self._number
 
-            if matches:
-                missing.remove(matches[0])
-            elif not ends_quiet_week:
+            missing = [item for item in missing if item not in matches]
+            if not matches and not ends_quiet_week:
                 yield f"unexpected message: {message['title']}"
 
         yield from (f"missing message: {item}" for item in missing)
