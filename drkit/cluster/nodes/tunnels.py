@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import threading
 from contextlib import ExitStack
 
@@ -39,6 +40,7 @@ def open_tunnel(cluster: ClusterConfig, host: str, port: int) -> _Address:
                 failure = error
             else:
                 _tunnels[host, port] = (local_end, stack)
+                atexit.register(stack.close)
                 return local_end
 
         raise failure
