@@ -34,9 +34,10 @@ _PRIMARY = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "-
 
 def test_life_in_the_cluster(world: World) -> None:
     machine = install_from_the_readme(world)
+    world.in_wiki("mkdir -p uploads; echo before the disaster >uploads/last")
     archive_the_wal(world, machine)
 
-    world.write("before the disaster")  # after the last dump, so only the WAL has the row
+    world.write("before the disaster", "last")  # after the last backup, so only the WAL has the row of that file
     written = time.monotonic()
     until(lambda: time.monotonic() - written > wal_lag(world), 300, 5)
 
