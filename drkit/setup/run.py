@@ -28,7 +28,7 @@ from drkit.setup import questions
 from drkit.setup.bind_cluster import bind_cluster
 from drkit.setup.chart.offer_downloads import offer_downloads
 from drkit.setup.chart.values import enable_chart, link_values
-from drkit.setup.complete_config import find_unused_location, relocate_vaults
+from drkit.setup.complete_config import add_basics, find_unused_location, relocate_vaults
 from drkit.setup.config_file import OTHER_SETUP_HINT
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import NO_TOKEN, PLACEHOLDER_VAULT_URL, TOKEN_VARIABLE, DiscoveredCluster, discover_cluster
@@ -87,6 +87,8 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
             _require_unused_place(request)
             created = _write_setup(request, dialog, reporter)
         list_login(file)
+        if request.config_only:
+            add_basics(file, request.choices)
 
         if next_step := _find_next_step(request, created):
             with offering_owner_keys(owner_key):

@@ -78,7 +78,9 @@ def check_coverage(facts: StatusFacts) -> Iterator[Finding]:
         for item in application.all_data:
             if item.protection is Protection.NOT_COVERED and item.type not in VOLUME_TYPES:
                 message = f"{application.name} has data in no backup: {item.type} {item.name}: {item.reason}"
-                yield _acceptable(outside_risk(application.name, item.name), message, item.hint, "offers to back it up")
+                yield _acceptable(
+                    outside_risk(application.name, item.name), message, item.hint, "on a terminal, it offers a backup"
+                )
 
     for gap in _list_gaps(facts):
         yield _acceptable(gap.name, f"{gap.source}: {gap.text}", "drkit backup", "once that is fixed")
@@ -90,7 +92,8 @@ def _check_volumes(facts: StatusFacts) -> Iterator[Finding]:
         message = f"the volume {volume} is not backed up: {volume.reason}"
 
         hint = f"drkit init --skip-volume {claim}  # if it needs no backup"
-        if volume.has_lost_its_claim:
+        has_backup = any(source.source == f"volumes/{claim}" and source.point for source in facts.status.sources)
+        if volume.has_lost_its_claim and has_backup:
             hint = f"drkit undo volumes/{claim}  # or, if it needs no backup: drkit init --skip-volume {claim}"
         yield risk(f"volume/{claim}", message, hint)
 

@@ -1,6 +1,6 @@
 """Name the data that applications keep outside the cluster: buckets, managed databases and shared file systems.
 
-No backup covers it, so it is a risk. It is found in the pods' volumes and environment variables. An address
+No backup covers it, so it is a risk. It is found in the pods' volumes, variables and arguments. An address
 in a configuration file is not found. A variable may come from a Secret, so only a host or a bucket is ever shown.
 """
 
@@ -41,18 +41,32 @@ _REFERENCE = re.compile(r"\$\((?P<name>[^()]{1,256})\)")
 _URL_PARAMETERS = re.compile(r"[?;][\w.-]+=.*", re.DOTALL)
 """They may have a password with an @, whose end would be taken for the host."""
 _DATABASE_HOST = re.compile(rf"{_HOST}(?::\d+)?")
-_HOST_VARIABLE = re.compile(r".*(?:DB|DATABASE|POSTGRES(?:QL)?|PG|MYSQL|MARIADB|MONGO|REDIS)_*HOST(?:NAME)?")
-_BUCKET_NAME = r"(?P<bucket>[a-z0-9][a-z0-9.-]{2,62})"
+_ENGINE = r"(?:DB|DATABASE|POSTGRES(?:QL)?|PG|MYSQL|MARIADB|MONGO|REDIS|ELASTICSEARCH|OPENSEARCH|(?<![A-Z])ES)"
+_HOST_VARIABLE = re.compile(rf".*{_ENGINE}_*(?:HOST|HOSTNAME|SERVER)")
+
+# The keyword format of libpq, as in "host=db dbname=shop", and that of .NET, as in "Host=db;Database=shop".
+_KEYWORD_HOST = re.compile(rf"(?:^|[;\s])(?:host|server)={_HOST}(?:$|[;,:\s])", re.IGNORECASE)
+_KEYWORD_DATABASE = re.compile(r"(?:^|[;\s])(?:dbname|database)=", re.IGNORECASE)
+_OPTION = re.compile(r"^--?[\w.-]+=")
+_BUCKET_NAME = r"(?P<bucket>(?!true$|false$)[a-z0-9][a-z0-9._-]{2,62})"
 _BUCKET_URL = re.compile(rf"(?:s3|gs)://{_BUCKET_NAME}(?:/[^@]*)?")
-_BUCKET_VARIABLE = re.compile(r".*(?<!BIT)BUCKET(?:_?NAME)?")  # TOKEN_BITBUCKET has a secret
-_ENDPOINT_VARIABLE = re.compile(r".*(?:S3|AWS|MINIO|STORAGE|BUCKET).*(?:ENDPOINT|ENDPOINT_URL|HOST)")
+_BUCKET_VARIABLE = re.compile(r"(?!.*INFLUX).*(?<!BIT)BUCKET(?:_?NAME)?")
+"""TOKEN_BITBUCKET has a secret, and a bucket of InfluxDB is a database."""
+_ENDPOINT_VARIABLE = re.compile(r".*(?:S3|AWS|MINIO|STORAGE|BUCKET).*(?:ENDPOINT|ENDPOINT_URL|BUCKET_URL|HOST)")
 _ENDPOINT = re.compile(rf"(?:https?://)?{_HOST}(?:[:/][^@]*)?")
 
 _ENDPOINT_SLICES = api_resource("discovery.k8s.io/v1", "endpointslices", "EndpointSlice")
 _SERVICE_LABEL = "kubernetes.io/service-name"
 
-_NETWORK_VOLUMES = {"nfs": "server", "iscsi": "targetPortal", "cephfs": "path", "glusterfs": "path", "rbd": "image"}
-"""The types that a pod can mount without a claim, each with the field that says where the data is."""
+_NETWORK_VOLUMES = {
+    "nfs": ("server", "path"),
+    "iscsi": ("targetPortal", "iqn"),
+    "cephfs": ("path",),
+    "glusterfs": ("path",),
+    "rbd": ("image",),
+    "csi": ("source", "server", "share"),
+}
+"""The types that a pod can mount without a claim, each with the fields that say where the data is."""
 
 
 def find_external_data(
@@ -66,9 +80,7 @@ def find_external_data(
     found: dict[str, set[tuple[str, str]]] = defaultdict(set)
 
     for mount in storage.mounts:
-        for volume_type, field in _NETWORK_VOLUMES.items():
-            if volume_type in mount.volume:
-                found[mount.workload.namespace].add((volume_type, fields.text(mount.volume, volume_type, field)))
+        found[mount.workload.namespace].update(_network_volumes(mount.volume))
 
     for pod in _all_pods(storage):
         namespace = fields.namespace(pod)
@@ -86,6 +98,14 @@ def find_external_data(
                 found[namespace].update(("bucket", name) for name in _buckets(variables))
 
     return {namespace: [_describe(*place) for place in sorted(places)] for namespace, places in found.items() if places}
+
+
+def _network_volumes(volume: Object) -> Iterator[tuple[str, str]]:
+    """Yield the type and the place of a volume on the network. A CSI driver that names none has secrets, not data."""
+    for volume_type, keys in _NETWORK_VOLUMES.items():
+        settings = fields.mapping(volume, volume_type, "volumeAttributes") or fields.mapping(volume, volume_type)
+        if place := ":".join(str(settings[key]) for key in keys if settings.get(key)):
+            yield volume_type, place
 
 
 def _describe(data_type: str, name: str) -> DataItem:
@@ -133,7 +153,9 @@ def _postgres_urls(settings: PodSettings, namespace: str, variables: Mapping[str
 def _database_hosts(variables: Mapping[str, str]) -> Iterator[str]:
     for name, value in variables.items():
         pattern = _DATABASE_HOST if _HOST_VARIABLE.fullmatch(name) else _DATABASE_URL
-        if address := pattern.fullmatch(_URL_PARAMETERS.sub("", value)):
+        if (address := pattern.fullmatch(_URL_PARAMETERS.sub("", value))) or (
+            _KEYWORD_DATABASE.search(value) and (address := _KEYWORD_HOST.search(value))
+        ):
             yield address["host"]
 
 
@@ -159,15 +181,21 @@ class PodSettings:
         self._namespaces = namespaces
 
     def variables(self, namespace: str, container: Object) -> dict[str, str]:
-        """Return a container's environment, with the names in upper case."""
+        """Return a container's environment, with the names in upper case, and the values of its arguments."""
         variables: dict[str, str] = {}
         for source in fields.items(container, "envFrom"):
-            variables |= self._config_map(namespace, fields.text(source, "configMapRef", "name"))
-            variables |= self._secret(namespace, fields.text(source, "secretRef", "name"))
+            from_config_map = self._config_map(namespace, fields.text(source, "configMapRef", "name"))
+            from_secret = self._secret(namespace, fields.text(source, "secretRef", "name"))
+
+            prefix = fields.text(source, "prefix")
+            variables |= {prefix + name: value for name, value in (from_config_map | from_secret).items()}
 
         for variable in fields.items(container, "env"):
             value = self._value(namespace, variable)
             variables[fields.text(variable, "name")] = _expand(value, variables) if "value" in variable else value
+
+        for position, argument in enumerate(fields.items(container, "args")):
+            variables[f"argument {position}"] = _OPTION.sub("", _expand(str(argument), variables))
 
         # The time of the patterns grows with the square of the length.
         return {
@@ -180,6 +208,9 @@ class PodSettings:
         """Return where a host name leads if that is outside the cluster, and otherwise an empty string."""
         name, *domain = host.lower().removesuffix(".").split(".")
         is_service = not domain or "svc" in domain or domain[-1] in self._namespaces
+        is_pod_of_service = len(domain) == 1 and Ref(namespace, domain[0]) in self._services  # such as db-0.db
+        if is_pod_of_service:
+            return ""
         if is_service:
             ref = Ref(domain[0] if domain else namespace, name)
             return self._outside_target(ref)

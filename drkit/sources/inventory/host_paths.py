@@ -45,6 +45,8 @@ _DATA_DIRECTORIES = frozenset(
 )
 """They are inside the system's directories, but what is below them is data."""
 _PACKAGE_DIRECTORIES = frozenset(map(PurePosixPath, ("/etc", "/usr")))
+_AGENT_DIRECTORIES = frozenset(map(PurePosixPath, ("/etc", "/opt", "/usr", "/var")))
+"""Where an agent of the node keeps its state. What it has in /mnt or /srv is the user's."""
 _LOG_DIRECTORY = PurePosixPath("/var/log")
 _POD_SECURITY_LABEL = "pod-security.kubernetes.io/enforce"
 _LEVELS_WITHOUT_HOST_PATHS = frozenset({"baseline", "restricted"})
@@ -112,6 +114,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
         has_driver_mounts = any(_propagates_mounts(mount) and mount.host_path == path for mount in mounts)
         has_driver_state = all(mount.workload in storage_servers for mount in mounts)
         agents = node_agents if any(mount.is_writable for mount in mounts) else system_readers
+        is_agents_state = _is_within(path, _AGENT_DIRECTORIES) and all(mount.workload in agents for mount in mounts)
 
         for node, path_type in sorted(types.items()):
             name = _source_name(path, node if is_on_every_node or len(types) > 1 else "")
@@ -121,7 +124,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
                     ref=Ref(namespace, name),
                     directory=directory,
                     is_file=path_type is PathType.FILE,
-                    is_of_node_agent=all(mount.workload in agents for mount in mounts),
+                    is_of_node_agent=is_agents_state,
                     is_of_storage_driver=has_driver_mounts or has_driver_state,
                     mounts=mounts,
                 )
@@ -165,7 +168,8 @@ def _find_node_agents(storage: ClusterStorage) -> set[Ref]:
         if mount.host_path is None or mount.workload_kind != "DaemonSet":
             continue
 
-        writes_to_system = mount.is_writable and _is_system(mount.host_path)
+        is_device = mount.host_path.is_relative_to("/dev")  # a video recorder needs one too
+        writes_to_system = mount.is_writable and _is_system(mount.host_path) and not is_device
         if writes_to_system or mount.host_path.is_relative_to(_LOG_DIRECTORY):
             agents.add(mount.workload)
 

@@ -41,6 +41,13 @@ def pod_with(**container: object) -> Object:
         ({"TOKEN_BITBUCKET": "0123456789abcdef"}, []),
         ({"S3" * 500_000: "photos"}, []),
         ({"PGHOST": "by-hand"}, ["192.0.2.8"]),
+        ({"POSTGRES_SERVER": "db.example.org", "ES_HOST": "192.0.2.7"}, ["db.example.org", "192.0.2.7"]),
+        ({"DSN": "host=db.example.org user=shop dbname=shop"}, ["db.example.org"]),
+        ({"ConnectionStrings__Default": "Host=db.example.org;Database=shop"}, ["db.example.org"]),
+        ({"DB_HOST": "db-0.db", "REDIS_URL": "redis://db-1.db:6379", "FILES_HOST": "files.example.org"}, []),
+        ({"S3_BUCKET": "my_photos"}, ["my_photos"]),
+        ({"DOCKER_INFLUXDB_INIT_BUCKET": "cluster", "S3_CREATE_BUCKET": "true"}, []),
+        ({"S3_UPLOAD_BUCKET_NAME": "wiki", "S3_UPLOAD_BUCKET_URL": "http://minio:9000"}, []),
         ({"PGHOST": "managed"}, ["db.provider.example"]),
         ({"DB_HOST": "db", "REDIS_HOST": "cache.data", "PGHOST": "10.43.0.7", "MYSQL_HOST": "127.0.0.1"}, []),
         ({"URL": "postgres://shop@db.data.svc.cluster.local/shop", "HOME_PAGE": "https://example.org"}, []),
@@ -69,6 +76,23 @@ def test_url_is_found_in_a_cron_job_that_builds_it_from_other_variables() -> Non
     job = thing("CronJob", "shop/report", spec={"jobTemplate": {"spec": {"template": template}}})
 
     assert list(protections(discovery(job))) == ["shop/db.example.org"]
+
+
+def test_arguments_prefixes_and_shares_are_found() -> None:
+    pod = pod_with(
+        args=["--database=postgres://db.example.org/shop"],
+        envFrom=[{"prefix": "DB_", "configMapRef": {"name": "env"}}],
+        volumeMounts=[{"name": name, "mountPath": f"/{name}"} for name in ("photos", "documents", "secrets")],
+    )
+    pod["spec"]["volumes"] = [
+        {"name": "photos", "nfs": {"server": "nas", "path": "/photos"}},
+        {"name": "documents", "csi": {"driver": "smb.csi.k8s.io", "volumeAttributes": {"source": "//nas/documents"}}},
+        {"name": "secrets", "csi": {"driver": "secrets-store.csi.k8s.io", "volumeAttributes": {"class": "vault"}}},
+    ]
+    settings = thing("ConfigMap", "shop/env", data={"HOST": "192.0.2.7"})
+
+    places = {"//nas/documents", "nas:/photos", "db.example.org", "192.0.2.7"}
+    assert set(protections(discovery(pod, settings))) == {f"shop/{place}" for place in places}
 
 
 def test_database_with_a_connection_string_in_the_configuration_is_covered(monkeypatch: pytest.MonkeyPatch) -> None:

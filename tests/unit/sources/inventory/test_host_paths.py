@@ -64,6 +64,12 @@ def test_directory_that_is_only_read_is_backed_up_unless_it_may_be_installed(dis
     assert [volume.claim for volume in report_inventory(call).uncovered] == ["hostpath_usr_share_doc"]
 
 
+def test_daemon_set_with_a_device_is_no_agent_of_the_node(disk: Path) -> None:
+    call = on_nodes(workload("cameras/recorder", pod_spec(f"{disk}/app", "/dev/dri"), "DaemonSet"))
+
+    assert backed_up(call) == [f"{NODE}:{disk}/app"]
+
+
 def test_directory_inside_another_is_backed_up_once_with_its_own_options(disk: Path) -> None:
     annotations = {"drkit.dev/backup": "stop", "drkit.dev/exclude": "*"}
     call = on_nodes(
