@@ -245,7 +245,7 @@ def test_no_secret_leaks_to_output_files_notifications_or_processes(
 
 
 def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    detector.run("schedule", "once", "backup")
+    detector.run("schedule", "once", "backup", expect=3)  # the cluster has no k3s
     _seal_server_files(owner, monkeypatch)
     detector.run("backup", "databases", "--scheduled", "--json")
     for value in ("a value of a Secret", "its next value"):
