@@ -68,8 +68,7 @@ def digest(content: bytes) -> str:
 def cases() -> Iterator[object]:
     for kind in KINDS:
         if kind not in WITHOUT_BULK:
-            stage = pytest.mark.slow if kind == "volumes" else pytest.mark.hours
-            yield pytest.param(kind, beyond_buffers, marks=stage)
+            yield pytest.param(kind, beyond_buffers, marks=pytest.mark.hours)
 
     for kind in ("datastore", "command"):  # one from a node, and one from a pod
         yield pytest.param(kind, beyond_output_limits, marks=pytest.mark.hours)
