@@ -150,7 +150,7 @@ def test_image_that_no_pod_runs_is_taken_from_any_node(cluster: Cluster, user: s
 def test_image_that_no_node_has_is_reported_within_limits(cluster: Cluster) -> None:
     cluster.add_node("w1", {})
     cluster.declare("CronJob", ADMIN, "nginx", f"a.example/{'long' * 1000}")
-    assert cluster.back_up()[1].warnings == [f"the image {ADMIN} is not saved: no node has it"]
+    assert cluster.back_up()[1].gaps == {ADMIN: f"the image {ADMIN} is not saved: no node has it"}
     cluster.declare("Deployment", *(f"z.example/{number}" for number in range(1000)))
     assert len(cluster.back_up()[1].not_saved) == 100
 

@@ -23,14 +23,13 @@ def unprivileged_user(postgres: LabPostgres) -> Iterator[str]:
         connection.execute("drop role plain_reader")
 
 
-def test_backup_warns_if_role_passwords_are_unreadable(postgres: LabPostgres, unprivileged_user: str) -> None:
+def test_unreadable_role_passwords_are_a_gap(postgres: LabPostgres, unprivileged_user: str) -> None:
     """The user must find out before a restore that the roles have no passwords."""
     owner_dsn = postgres.dsn("postgres", user=unprivileged_user, password=unprivileged_user)
     with GlobalsSource("globals/shop", (owner_dsn,), ()).open() as stream:
-        (message,) = stream.details()["warnings"]
-    assert "passwords" in message
+        assert list(stream.details()["gaps"]) == ["passwords"]
     with GlobalsSource("globals/shop", (postgres.dsn("postgres"),), ()).open() as stream:
-        assert stream.details()["warnings"] == []
+        assert stream.details()["gaps"] == {}
 
 
 def test_deep_verification_loads_the_roles(site: Site, small_database: str, unprivileged_user: str) -> None:
