@@ -16,12 +16,12 @@ from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_val
 
 from drkit.common.values import Ref
 from drkit.config.provider_names import BUILT_IN_PROVIDERS, provider_validator
-from drkit.config.time_formats import Cron, DayHours, Seconds
+from drkit.config.time_formats import DayHours, Seconds
 
 CLUSTER = "cluster"
 DATABASES = "databases"
 SOURCE_GROUPS = (CLUSTER, DATABASES)
-"""The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
+"""The groups of sources. Each goes to the vault of the same name by default, and can be backed up alone by hand."""
 WAL = "wal"
 """The vault of continuous archiving."""
 IN_CLUSTER = "in-cluster"
@@ -206,8 +206,6 @@ class VaultConfig(Model):
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
     """The Borg program on the remote machine, such as ``borg-1.4``."""
-    schedule: Cron | None = None
-    """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()
 
     @field_validator("url")
@@ -295,12 +293,20 @@ class DsnDatabase(Model):
     """Identifies the database in recovery points, as ``database/NAME``."""
     dsn: Secret
     """The connection string, such as ``postgresql://USER:PASSWORD@HOST/DATABASE``."""
+    through_node: bool = False
+    """Connect through a k3s server, because only the cluster can reach the database. It rules out ``continuous``."""
     continuous: bool | None = None
     """Also archive its server's WAL, which needs the REPLICATION attribute. Default: no, and ``drkit init`` asks."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store the dump. Not used in a restore target."""
     restored_by: str = ""
     """The restore that filled the database at this address. ``drkit adopt`` sets it."""
+
+    @model_validator(mode="after")
+    def _require_direct_replication(self) -> Self:
+        if self.through_node and self.continuous:
+            raise ValueError("continuous needs a direct connection, but through_node is set")
+        return self
 
 
 def source_prefix(database: Database) -> str:

@@ -22,7 +22,7 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
 from drkit.config.setup_names import find_name_owner
-from drkit.service.monitor.deliveries import backup_switches
+from drkit.service.monitor.job_events import BACKUP
 from drkit.setup.chart.values import backs_up_with_write_token
 from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_read_token, check_token
 from drkit.setup.dialog import Dialog
@@ -94,7 +94,7 @@ def require_same_database(name: str, config: Config) -> None:
 
     for entry in config.databases:
         if text and isinstance(entry, DsnDatabase) and entry.name == name:
-            configured = read_dsn(entry, "databases").display_name
+            configured = read_dsn(entry, config).display_name
             if parse_dsn(text, "database").display_name != configured:
                 hint = f"to add the one in ${_DSN_VARIABLE}, give it another name with --database"
                 raise UsageError(f"the database {name} is {configured} already", hint)
@@ -249,7 +249,7 @@ def read_secrets(request: InitRequest, dialog: Dialog) -> SetupChoices:
         notify_url = _ask_until_valid(dialog, "NOTIFY_URL", notify_url, purpose, check_notify_url)
 
     ping_url = from_environment("PING_URL")
-    if dialog.interactive and not backup_switches(config):
+    if dialog.interactive and BACKUP not in config.notify.ping:
         purpose = "A check at healthchecks.io (period 5 min, grace 10 min) tells you if drkit stops."
         ping_url = _ask_until_valid(dialog, "PING_URL", ping_url, purpose, check_ping_url)
 

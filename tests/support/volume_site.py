@@ -31,7 +31,9 @@ from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.config.sections import Target
+from drkit.sources.interfaces.source_discovery import InventoryReport
 from drkit.sources.interfaces.source_kind import VerifyCall
+from drkit.sources.postgres.dsn_databases import dsn_sources
 from drkit.sources.volumes import node_agent, steps
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.source import ClaimSource
@@ -105,6 +107,7 @@ class VolumeSite:
         self.cluster = cluster
         self.directory = directory
         self.node: Node = LocalNode("k3s-w1")
+        self.inventory = InventoryReport()
         cluster.bind()
         (directory / "passphrase").write_text("only for this test\n")
         self.configure()
@@ -127,8 +130,10 @@ class VolumeSite:
 
     def back_up(self, clock: Clock | None = None, **options: Any) -> SourceEntry:
         source = replace(self.cluster.source(self.node), **options)
-        self.descriptor = create_point(self.site, [source], clock or SystemClock(), PlainReporter()).descriptor
-        (self.entry,) = self.descriptor.sources
+        sources = [source, *dsn_sources(self.site.config)]
+        outcome = create_point(self.site, sources, clock or SystemClock(), PlainReporter(), inventory=self.inventory)
+        self.descriptor = outcome.descriptor
+        (self.entry,) = (entry for entry in self.descriptor.sources if entry.name == source.name)
         return self.entry
 
     def extract(self) -> Path:

@@ -31,8 +31,6 @@ class VaultFacts:
     """The state of a vault.
 
     Attributes:
-        schedule: the cron expression from ``drkit.yaml``, if any.
-        every: the longest interval between scheduled runs, in seconds.
         points: the number of recovery points with a descriptor in this vault.
         unsealed: the number of archives from runs that never sealed a point.
         shrunk_sources: the number of sources with a loss that the user has not accepted.
@@ -46,8 +44,6 @@ class VaultFacts:
     _: KW_ONLY
     reachable: bool
     error: str = ""
-    schedule: str = ""
-    every: float | None = None
     points: int = 0
     unsealed: int = 0
     shrunk_sources: int = 0
@@ -214,7 +210,7 @@ class JobFacts:
     """The state of a scheduled job. A time is None if there was no such run.
 
     Attributes:
-        name: such as ``backup/databases``.
+        name: such as ``backup``.
         failing: whether the last conclusive run failed.
         started: start of the last run.
         ended: end of the last run.
@@ -242,7 +238,7 @@ class SchedulerFacts:
 
     running: bool
     external: bool
-    unscheduled_vaults: tuple[str, ...] = ()
+    has_backup_job: bool = True
 
 
 class Answer(StrEnum):
@@ -279,11 +275,15 @@ class StatusFacts:
     """Newest first."""
 
     _: KW_ONLY
+    backup_interval: float | None = None
+    """The longest time between two scheduled backups, in seconds."""
     history: BackupHistory = field(default_factory=BackupHistory)
     shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
     """Each loss that the user has not accepted, after the id of the point that reports it."""
     continuous: tuple[ContinuousStatus, ...] = ()
     """The WAL archives."""
+    gaps: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """The ``Details.gaps`` of the newest backup of each source."""
 
     storages: tuple[StorageFacts, ...] = ()
     vault_error: DrkitError | None = None
@@ -304,8 +304,6 @@ class StatusFacts:
     """The sources and WAL archives that this machine has read, but could not restore."""
     restore_skipped: frozenset[str] = frozenset()
     """The sources under ``verify.skip_restore``."""
-    torn_volumes: Mapping[str, str] = field(default_factory=dict)
-    """What is doubtful about each volume whose newest backup was copied while running."""
     verification_failures: Mapping[str, str] = field(default_factory=dict)
     """The message of each failed verification on this machine that has not passed since, by its subject."""
     deep_verify_interval: float | None = None
@@ -336,6 +334,8 @@ class StatusFacts:
     """None if the scheduler was not checked."""
     deliveries: tuple[Finding, ...] = ()
     """Why a failure might not reach the user."""
+    expiring: tuple[Finding, ...] = ()
+    """The credentials that will soon stop working."""
     unreadable_records: tuple[Path, ...] = ()
 
     vault_keys: tuple[Finding, ...] = ()

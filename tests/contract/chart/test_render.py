@@ -41,7 +41,7 @@ from tools import chart
 pytestmark = pytest.mark.slow
 
 HELMS = pytest.mark.parametrize("version", [HELM_VERSION, pytest.param(HELM_3, marks=pytest.mark.slow)])
-_JOBS = ("copies", "prune", "verify", "verify_deep", "reap", "drills")
+_JOBS = ("backup", "copies", "prune", "verify", "verify_deep", "reap", "drills")
 _SECTIONS = ("copies", "databases", "volumes", "patches", "failover", "health", "targets")
 VARIANTS: dict[str, Values] = {
     "defaults": REQUIRED,
@@ -53,7 +53,6 @@ VARIANTS: dict[str, Values] = {
         **REQUIRED,
         **dict.fromkeys(_SECTIONS),
         "cluster": {**REQUIRED["cluster"], "ssh": {"key": "root.key", "port": None}},
-        "vaults": {**REQUIRED["vaults"], "databases": vault("databases", schedule=None)},
         "schedule": dict.fromkeys((*_JOBS, "rehearsal")),
         "rehearsal": {"budget": None},
         "drills": {"watchdog": None},
@@ -116,11 +115,11 @@ def test_values_keep_their_meaning_and_the_cronjobs_are_drkits_jobs(variant: str
         name: (spec["schedule"], spec["timeZone"], release.pods[name]["spec"]["containers"][0]["args"])
         for name, spec in cronjobs.items()
     } == {
-        job.name.replace("/", "-"): (job.times.cron, job.times.zone, ["kubernetes", "job", job.name])
+        job.name: (job.times.cron, job.times.zone, ["kubernetes", "job", job.name])
         for job in configured_jobs(config, Path())
         if job.is_cronjob
     }
-    assert {(spec["concurrencyPolicy"], spec.get("suspend")) for spec in cronjobs.values()} == {("Forbid", None)}
+    assert {(spec["concurrencyPolicy"], spec.get("suspend")) for spec in cronjobs.values()} <= {("Forbid", None)}
 
 
 def test_only_a_killed_pod_is_repeated_and_never_a_drill() -> None:
@@ -175,7 +174,7 @@ def test_changed_values_replace_the_deployments_pod() -> None:
 
 def test_what_init_writes_is_accepted() -> None:
     written = yaml.safe_load(render_config(REFERENCE))
-    assert "backup-cluster" in render(written | {key: REQUIRED[key] for key in ("notify", "kubernetes")}).pods
+    assert "backup" in render(written | {key: REQUIRED[key] for key in ("notify", "kubernetes")}).pods
 
 
 @pytest.mark.parametrize(
