@@ -9,8 +9,6 @@ This happens only until drkit has logged in to a node once. If the user then rem
 from __future__ import annotations
 
 import getpass
-import logging
-import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -21,7 +19,7 @@ from ruamel.yaml.error import YAMLError
 
 from drkit.cluster import host_keys
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object, list_items
+from drkit.cluster.kube.api import KubeClient, Object, list_items, read_to_end
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import enrolled_known_hosts, ssh_address
 from drkit.cluster.nodes.owner_keys import authorize_command, is_personal
@@ -52,8 +50,6 @@ _SCRIPT = """set -e
 HOME=$(getent passwd "$1" | cut -d: -f6) setpriv --reuid="$1" --regid="$(id -g "$1")" --clear-groups sh -c "$2" >&2
 cat /etc/ssh/ssh_host_*_key.pub
 """
-
-_log = logging.getLogger(__name__)
 
 
 def enroll_new_nodes(discovery: DiscoveryCall, reporter: Reporter) -> bool:
@@ -115,8 +111,9 @@ def _enroll(api: KubeClient, cluster: ClusterConfig, machine: NodeView) -> None:
     user = cluster.ssh.user or getpass.getuser()
     command = ["chroot", "/host", "/bin/sh", "-c", _SCRIPT, "sh", user, authorize_command(f"{key_type} {key}")]
 
-    with _helper_pod(api, machine) as pod:
-        output = stall_timer.StallTimer(_LOGIN_SECONDS).run(partial(_execute, api, pod, command))
+    with _helper_pod(api, machine) as pod, api.execute(_NAMESPACE, pod, "enroll", command) as running:
+        read = partial(read_to_end, running, keep_bytes=_MAX_OUTPUT_BYTES)
+        output = stall_timer.StallTimer(_LOGIN_SECONDS).run(read)
 
     # The node writes these lines, so it may choose the keys, but not the host that they are for.
     reported = host_keys.parse_host_keys("".join(f"node {line}\n" for line in output.splitlines()))
@@ -126,20 +123,6 @@ def _enroll(api: KubeClient, cluster: ClusterConfig, machine: NodeView) -> None:
     file = enrolled_known_hosts(cluster, machine)
     keys = {ssh_address(cluster, machine): [f"{key.kind} {key.key}" for key in reported]}
     host_keys.write_known_hosts(file, keys, cluster.ssh.port or host_keys.SSH_PORT, others=[cluster.ssh.known_hosts])
-
-
-def _execute(api: KubeClient, pod: str, command: list[str]) -> str:
-    output = b""
-
-    with api.execute(_NAMESPACE, pod, "enroll", command) as running, stall_timer.on_cancel(running.abort):
-        while block := os.read(running.fileno(), _MAX_OUTPUT_BYTES):
-            output += block
-            if len(output) > _MAX_OUTPUT_BYTES:
-                raise SourceFailed("its host keys are too long")
-
-        running.finish()
-
-    return output.decode(errors="replace")
 
 
 @contextmanager

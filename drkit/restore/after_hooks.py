@@ -5,11 +5,10 @@ The backup has the data as it was between the commands ``before`` and ``after``.
 
 from __future__ import annotations
 
-import os
 from functools import partial
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.api import Object, read_to_end
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.workloads.cluster_pods import ClusterPods, describe_workload, workload_of
 from drkit.common import process, stall_timer
@@ -25,7 +24,6 @@ from drkit.target.admin_api import admin_api
 _START_SECONDS = 300.0
 """How long the application may take until the command works in it. It includes the time to pull an image."""
 _RETRY_SECONDS = 2.0
-_BLOCK_BYTES = 64 * 1024
 
 
 def plan_after_hooks(draft: PlanDraft) -> None:
@@ -103,11 +101,5 @@ def _execute(api: HttpApi, pod: Object, hook: AfterHook) -> None:
     """Run the command, and discard its output, which may contain a user's data."""
     command = ["sh", "-c", 'sh -c "$1" >/dev/null 2>&1', "sh", hook.command]
 
-    with (
-        api.execute(*fields.namespaced_name(pod), hook.container, command) as running,
-        stall_timer.on_cancel(running.abort),
-    ):
-        while os.read(running.fileno(), _BLOCK_BYTES):
-            pass
-
-        running.finish()
+    with api.execute(*fields.namespaced_name(pod), hook.container, command) as running:
+        read_to_end(running)

@@ -251,6 +251,7 @@ def _unpack_debian(packages: Sequence[str], suite: str, scratch: Path, root: Pat
         "Dir::Etc::SourceList": sources,
         "Dir::Etc::SourceParts": os.devnull,
         "Dir::State::Lists": scratch / "lists",
+        "Dir::State::status": os.devnull,  # a newer version on this system would hide that of the suite
         "Dir::Cache": scratch,
         "Acquire::Languages": "none",
     }

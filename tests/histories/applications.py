@@ -27,6 +27,8 @@ class Mount(NamedTuple):
     sub_path: str = ""
     read_only: bool = False
     """Whether the pod only reads it. The owner then uploads its files over SSH."""
+    has_inner_disk: bool = False
+    """Whether the node has mounted another file system inside it."""
 
 
 _CLAIM = Mount("web", "/data", "data")
@@ -42,6 +44,7 @@ LAYOUTS = {
     "shared-claim": [_CLAIM, Mount("worker", "/extra", "data")],
     "claim-and-host-path": [_CLAIM, _HOST_PATH._replace(target="/extra")],
     "read-only-host-path": [_CLAIM, _HOST_PATH._replace(target="/extra", read_only=True)],
+    "disk-inside-host-path": [_HOST_PATH._replace(has_inner_disk=True)],
     "volume-inside-host-path": [_CLAIM, Mount("worker", "/extra", "/mnt/{}")],
 }
 SERVERS = ("postgres", "mariadb")
@@ -98,6 +101,8 @@ class Application:
     storage: str = "claim"
     database: str = "none"
     node: str = SERVER
+    outside_url: str = ""
+    """The address of its database, if that is outside the cluster."""
     is_busy: bool = False
     """Whether it has requests that write while a command of drkit runs."""
 
@@ -172,7 +177,13 @@ class Application:
         return {"metadata": {"name": name}, "spec": spec}
 
     def _deployment(self, name: str, mounts: list[Mount]) -> Object:
-        variables = {"DB_HOST": "db"} if self.has_server and name == "web" else {}
+        variables = {}
+
+        if self.has_server and name == "web":
+            variables["DB_HOST"] = "db"
+        if self.outside_url:
+            variables["DATABASE_URL"] = self.outside_url
+
         deployment = self._workload(name, "idle", mounts, variables)
         deployment["spec"]["strategy"] = {"type": "Recreate"}
 

@@ -64,6 +64,10 @@ class Owner:
         """
         words = Words(arguments)
         self.observer.skipped_volumes.update(words.values_of("--skip-volume"))
+
+        if words.verb == "accept":
+            self.observer.accepted_risks.update(arguments)
+
         before = self.observe()
         opened_before = self._points_by_key() if _may_change_keys(words) else {}
 

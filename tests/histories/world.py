@@ -106,6 +106,16 @@ class World:
 
         return f"postgresql://postgres@{server.address}"
 
+    def create_outside_database(self, name: str) -> str:
+        """Create a database with one row on that server, and return its address."""
+        address = f"{self.outside_server}/{name}"
+        programs = self.observer.programs
+
+        programs.run("psql", f"--command=create database {name}", self.outside_server)
+        programs.run("psql", f"--command=create table notes as select '{self.new_value(name)}' as value", address)
+
+        return address
+
     @contextmanager
     def _streaming(self, words: Words) -> Iterator[set[str]]:
         named = applications_in(str(words)) if words.restores else []

@@ -5,6 +5,7 @@ Objects are raw JSON, because typed models drop unknown fields. ``HttpApi`` in c
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import KW_ONLY, dataclass
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, Protocol
 from urllib.parse import quote
 
+from drkit.common import stall_timer
 from drkit.common.errors import KubeRefused
 from drkit.config.in_pod import UPDATE_HINT, own_component
 
@@ -29,6 +31,8 @@ REQUIRED_LABEL: Final = "drkit.dev/required"
 """A pod with this label passes the gate. The user can set it on a pod that the restore needs."""
 DRKIT_LABELS: Final = {"app.kubernetes.io/name": "drkit"}
 """The label on all of drkit's objects."""
+
+_BLOCK_BYTES: Final = 64 * 1024
 
 
 @dataclass(frozen=True, order=True)
@@ -249,6 +253,19 @@ def is_drkit_object(obj: Object) -> bool:
     """Return whether an object belongs to drkit itself, according to its labels."""
     labels = obj.get("metadata", {}).get("labels") or {}
     return DRKIT_LABELS.items() <= labels.items()
+
+
+def read_to_end(running: PodProcess, *, keep_bytes: int = 0) -> str:
+    """Wait for a program, and return the start of its output. Raise as ``PodProcess.finish`` does."""
+    start = b""
+
+    with stall_timer.on_cancel(running.abort):
+        while block := os.read(running.fileno(), _BLOCK_BYTES):
+            start += block[: keep_bytes - len(start)]
+
+        running.finish()
+
+    return start.decode(errors="replace")
 
 
 def rbac_hint(file: str, namespace: str = "") -> str:

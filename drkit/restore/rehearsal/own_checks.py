@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from functools import partial
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object
+from drkit.cluster.kube.api import KubeClient, Object, read_to_end
 from drkit.cluster.workloads.cluster_pods import ClusterPods, without_kind, workload_of
 from drkit.common import stall_timer
 from drkit.common.errors import PodProgramFailed, SourceFailed, Stalled
@@ -15,7 +14,6 @@ from drkit.config.rehearsal_section import RehearsalCheck
 from drkit.sources.objects.ready_pods import is_ready
 
 _SECONDS = 120.0
-_BLOCK_BYTES = 64 * 1024
 _DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 
 
@@ -46,11 +44,5 @@ def _execute(check: RehearsalCheck, api: KubeClient, pod: Object) -> None:
     first_container, *_ = fields.items(pod, "spec", "containers")
     container = fields.text(pod, "metadata", "annotations", _DEFAULT_CONTAINER) or first_container["name"]
 
-    with (
-        api.execute(*fields.namespaced_name(pod), container, check.command) as running,
-        stall_timer.on_cancel(running.abort),
-    ):
-        while os.read(running.fileno(), _BLOCK_BYTES):
-            pass
-
-        running.finish()
+    with api.execute(*fields.namespaced_name(pod), container, check.command) as running:
+        read_to_end(running)

@@ -31,7 +31,7 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import count_shown, format_age, printable
 from drkit.common.values import Timestamp
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
-from drkit.service.status.model import NO_VAULT_READABLE, OVERDUE, VAULTS_BUSY, ClusterStatus
+from drkit.service.status.model import NEW_STORAGE, NO_VAULT_READABLE, OVERDUE, VAULTS_BUSY, ClusterStatus
 
 NotificationKind = Literal["failure", "recovery", "missed", "new"]
 _MAX_LINES = 10
@@ -292,8 +292,8 @@ def _job_alerts(event: JobEvent) -> Observation:
 
 def alerts_from_status(status: ClusterStatus, reported: SentAlerts) -> Observation:
     """Return the alerts of a status, and which of the ``reported`` keys it resolves."""
-    # Vaults that are only locked by another process are no reason for an alert.
-    active = [finding for finding in status.findings if finding.is_failure and finding.subject != VAULTS_BUSY]
+    transient = {VAULTS_BUSY, NEW_STORAGE}
+    active = [finding for finding in status.findings if finding.is_failure and finding.subject not in transient]
     # A failing chore is only a note in the status, but the user has to hear of it.
     active += [finding for finding in status.findings if not finding.is_failure and finding.subject.startswith("job/")]
     active_keys = {alert.subject for alert in active}

@@ -21,11 +21,15 @@ from drkit.config.model import Config
 from drkit.restore.gitops.report import list_pauses
 from drkit.service.status.facts import Answer, ClusterHealth
 from drkit.service.status.findings import note, risk
+from drkit.service.status.model import NEW_STORAGE
+from drkit.sources.inventory.record import last_inventory
+from drkit.sources.inventory.run import list_given_storage
+from drkit.sources.inventory.storage import read_storage
 from drkit.target.gate.admission_policy import read_gate
 
 _HEALTH_LIMITS = replace(FAIL_FAST_LIMITS, connect_seconds=2.5)
 """One lost packet, which TCP repeats after a second, must not look like a dead cluster."""
-_MAX_NAMED_NODES = 3
+_MAX_NAMES = 3
 
 _log = logging.getLogger(__name__)
 
@@ -62,7 +66,7 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
         if health.is_down or not with_findings:
             return LiveCluster(health)
 
-        return LiveCluster(health, _read_findings(api))
+        return LiveCluster(health, _read_findings(api, config))
 
 
 def _health_after(error: DrkitError, config: Config) -> ClusterHealth:
@@ -78,7 +82,7 @@ def _read_health(api: KubeApi) -> ClusterHealth:
     unready = [node.name for node in nodes if not node.ready]
     detail = f"{len(nodes) - len(unready)} of {len(nodes)} nodes are ready"
     if unready:
-        detail += f", but not {join_truncated(unready, _MAX_NAMED_NODES)}"
+        detail += f", but not {join_truncated(unready, _MAX_NAMES)}"
 
     if unready or not nodes:
         return ClusterHealth(Answer.PARTLY, detail, "kubectl describe nodes")
@@ -91,11 +95,11 @@ def _rebuild_hint(config: Config) -> str:
     return "drkit runbook every-node-lost"
 
 
-def _read_findings(api: KubeApi) -> tuple[Finding, ...]:
+def _read_findings(api: KubeApi, config: Config) -> tuple[Finding, ...]:
     try:
-        return (*_check_gate(api), *list_pauses(api))
+        return (*_check_gate(api), *list_pauses(api), *_check_new_storage(api, config))
     except DrkitError as error:
-        _log.info("not looking for a closed gate or paused deployments: %s", error.message)
+        _log.info("not looking for a closed gate, paused deployments or new storage: %s", error.message)
         return ()
 
 
@@ -109,3 +113,16 @@ def _check_gate(api: KubeApi) -> Iterator[Finding]:
         yield note("gate", gate.describe(), gate.next_command)
     else:
         yield risk("gate", gate.describe(), gate.next_command)
+
+
+def _check_new_storage(api: KubeApi, config: Config) -> Iterator[Finding]:
+    """Yield a risk for storage that no backup has seen yet. Its files may be much older than the last backup."""
+    record = last_inventory(config).read()
+    if record is None:
+        return
+
+    new_storage = [ref for ref in list_given_storage(read_storage(api)) if ref not in record.given_storage]
+
+    if new_storage:
+        names = join_truncated([f"{ref.name} in {ref.namespace}" for ref in new_storage], _MAX_NAMES)
+        yield risk(NEW_STORAGE, f"in use since the last backup, and perhaps with older files: {names}", "drkit backup")

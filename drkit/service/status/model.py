@@ -43,7 +43,8 @@ NO_REHEARSAL = "no-rehearsal"
 NO_VAULT_READABLE = "vaults"
 """The subject of the finding that every vault is unreachable."""
 VAULTS_BUSY = "vaults-in-use"
-"""The subject of the transient finding about locked vaults. It rules out ``safe`` but sends no notification."""
+NEW_STORAGE = "new-storage"
+"""The subjects of the findings that end by themselves. They rule out ``safe``, but send no notification."""
 
 
 class AssessedSource(SourceStatus):

@@ -56,7 +56,7 @@ def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterato
     yield from _format_overview(status, _MAX_BRIEF_ROWS if brief else MAX_ROWS)
 
     yield ""
-    yield from _format_findings(status.findings)
+    yield from _format_findings(status.findings, _MAX_PER_KIND if brief else MAX_ROWS)
     if status.findings:
         yield ""
 
@@ -138,13 +138,13 @@ def _known_spaces(status: ClusterStatus) -> list[DiskSpace]:
     return [DiskSpace(free=box.capacity - box.used, total=box.capacity) for box in boxes.values()]
 
 
-def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
+def _format_findings(findings: Sequence[Finding], max_per_kind: int) -> Iterator[str]:
     groups = defaultdict(list)
     for finding in findings:
         groups[finding.severity, topic_of(finding)].append(finding)
 
     for similar in groups.values():
-        shown = count_shown(len(similar), _MAX_PER_KIND)
+        shown = count_shown(len(similar), max_per_kind)
         for finding in similar[:shown]:
             bullet = "!" if finding.is_failure else "-"
             yield printable_message(f"  {bullet} {finding.message}")

@@ -6,13 +6,12 @@ The table's format is in Linux's ``Documentation/networking/proc_net_tcp.rst``.
 
 from __future__ import annotations
 
-import os
 import re
 from ipaddress import IPv6Address, ip_address
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object, list_if_served
+from drkit.cluster.kube.api import KubeClient, Object, list_if_served, read_to_end
 from drkit.cluster.views.pods import PodView
 
 _SOCKET: Final = re.compile(
@@ -38,13 +37,8 @@ def find_client_addresses(api: KubeClient, server: Object, container: str) -> se
 
 def _read_socket_table(api: KubeClient, pod: Object, container: str) -> str:
     """Return the start of the pod's ``/proc/net/tcp`` and ``tcp6``. A kernel without IPv6 has only the first."""
-    table = b""
     with api.execute(*fields.namespaced_name(pod), container, ["sh", "-c", "cat /proc/net/tcp*"]) as running:
-        while block := os.read(running.fileno(), _MAX_TABLE_BYTES):
-            table += block[: _MAX_TABLE_BYTES - len(table)]
-        running.finish()
-
-    return table.decode(errors="replace")
+        return read_to_end(running, keep_bytes=_MAX_TABLE_BYTES)
 
 
 def parse_client_addresses(table: str) -> set[str]:

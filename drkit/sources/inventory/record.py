@@ -41,6 +41,8 @@ class InventoryRecord(Value):
     """The vaults of each volume that is backed up."""
     skipped_clusters: tuple[Ref, ...] = ()
     """The CloudNativePG clusters that an annotation leaves out."""
+    given_storage: tuple[Ref, ...] = ()
+    """The result of ``list_given_storage``."""
 
 
 def last_inventory(config: Config) -> StateFile[InventoryRecord | None]:

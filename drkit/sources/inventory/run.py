@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_if_served
+from drkit.cluster.kube.restorable import provisioner
 from drkit.cluster.views.postgres import PostgresView
 from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, belongs_to
 from drkit.common.errors import SourceFailed
@@ -25,7 +26,7 @@ from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory.database_servers import FoundServer, find_database_servers
 from drkit.sources.inventory.dumps import command_entries, postgres_entries
 from drkit.sources.inventory.exceptions import SKIP, mode_of
-from drkit.sources.inventory.host_paths import find_host_data
+from drkit.sources.inventory.host_paths import application_mounts, find_host_data
 from drkit.sources.inventory.record import InventoryRecord, last_inventory
 from drkit.sources.inventory.storage import ClusterStorage, annotations_of, read_storage
 from drkit.sources.inventory.volumes import FoundVolume, find_volumes
@@ -50,6 +51,7 @@ class Inventory:
             servers=tuple(found.server for found in self.servers if found.protection is Protection.DUMP),
             volumes={volume.ref: tuple(volume.options.vaults) for volume in self.volumes if volume.is_backed_up},
             skipped_clusters=tuple(ref for ref, is_backed_up in self.clusters.items() if not is_backed_up),
+            given_storage=tuple(list_given_storage(self.storage)),
         )
 
     def dumps_in(self, volume: Ref) -> dict[str, list[str]]:
@@ -110,6 +112,19 @@ def record_inventory(call: DiscoveryCall) -> None:
     """Write the record. Only a backup does: other commands may look at another cluster of the same name."""
     with suppress(SourceFailed):  # the earlier record stays
         last_inventory(call.config).write(current_inventory(call).record)
+
+
+def list_given_storage(storage: ClusterStorage) -> list[Ref]:
+    """Return the ``hostPath`` directories and the claims of static volumes, which may have files from the start."""
+    given = {Ref(mount.workload.namespace, str(path)) for path, mount in application_mounts(storage)}
+
+    for ref, claim in storage.claims.items():
+        volume = storage.volume_of(claim)
+
+        if volume and not provisioner(volume):
+            given.add(ref)
+
+    return sorted(given)
 
 
 def _take_inventory(call: DiscoveryCall) -> Inventory:

@@ -7,7 +7,6 @@ They are dumped inside the pod, like those of CloudNativePG. A restore may have 
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -16,7 +15,7 @@ from typing import Any
 
 from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, get_if_exists
+from drkit.cluster.kube.api import KubeClient, get_if_exists, read_to_end
 from drkit.cluster.sql.session import SqlSession, StatementFailed, indicates_server_loss
 from drkit.common import process
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
@@ -41,7 +40,6 @@ __all__ = ["OnlyStandby", "PodDatabaseSource", "is_workload_deleted", "list_data
 _log = logging.getLogger(__name__)
 
 _MAX_WORKERS = 4
-_BLOCK_BYTES = 256 * 1024
 _LIBRARIES = "select setting from pg_catalog.pg_settings where name = 'shared_preload_libraries'"
 _LIST_FOREIGN = "select datname from pg_catalog.pg_database where not pg_catalog.pg_has_role(datdba, 'usage')"
 
@@ -84,9 +82,7 @@ def probe_server(api: KubeClient, entry: PodDatabase) -> None:
 
     options = ["--schema-only", "--no-password", f"--lock-wait-timeout={LOCK_SECONDS * 1000}"]
     with client.with_database(dumpable[0]).dump(major, options) as running:
-        while os.read(running.fileno(), _BLOCK_BYTES):
-            pass
-        running.finish()
+        read_to_end(running)
 
 
 def list_databases(session: SqlSession) -> dict[str, str]:

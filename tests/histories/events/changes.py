@@ -4,24 +4,34 @@ from __future__ import annotations
 
 from tests.histories.applications import LAYOUTS, Application
 from tests.histories.events.registry import Role, event
+from tests.histories.judge.state import INNER_DISK
 from tests.histories.rig.api import Object
 from tests.histories.rig.cluster import SERVER, WORKER
 from tests.histories.rig.kubelet import IMAGE_PREFIX
 from tests.histories.world import World
 
-_DATABASES = (*["none"] * 20, *["sqlite"] * 9, "postgres", "mariadb")
+_DATABASES = (*["none"] * 20, *["sqlite"] * 9, "postgres", "mariadb", "outside", "outside")
 """A server costs as much time as ten other applications, so it is rare."""
 
 
 @event(Role.FIXED, storage=[*LAYOUTS], database=_DATABASES, node=(SERVER, WORKER), busy=("no", "no", "no", "yes"))
 def deploy(world: World, app: Application, *, storage: str, database: str, node: str, busy: str) -> bool:
     app.storage = storage
-    app.database = database
+    app.database = "none" if database == "outside" else database
     app.node = node if node in world.cluster.nodes else SERVER
     app.is_busy = busy == "yes"
 
     if database == "mariadb":
         world.cluster.install_mariadb()
+
+    if database == "outside":
+        app.outside_url = world.create_outside_database(app.name)
+        world.observer.outside_databases[app.name] = app.outside_url
+
+    for mount in app.mounts:
+        if mount.has_inner_disk:
+            disk = f"{mount.source}/{INNER_DISK}"
+            world.cluster.nodes[app.node].run(f"mkdir -p {disk}; mount -t tmpfs disk {disk}")
     if app.static_directory:
         (world.cluster.disks[app.node] / app.static_directory.removeprefix("/")).mkdir(parents=True)
 
@@ -39,6 +49,9 @@ def write(world: World, app: Application) -> bool:
         name = "page" if mount.target == "/data" else "index"
 
         script = f"echo {page} >{name}; mkdir -p uploads; echo {upload} >uploads/{upload}"
+
+        if mount.has_inner_disk:
+            script += f"; echo {world.new_value(app.name)} >{INNER_DISK}/{upload}"
 
         if not mount.read_only:
             has_written |= world.cluster.run_in_pod(app.name, mount.workload, f"cd {mount.target}; {script}")

@@ -18,7 +18,8 @@ from tests.histories.world import World
 from tests.support.hollow.servers import HollowServer
 
 _INIT_OPTIONS = ("--no-input", "--offsite", "--external-schedule")
-_MAX_STATUS_ROUNDS = 3
+_MAX_STATUS_ROUNDS = 4
+_MERGED_VERBS = ("accept", "init")
 
 
 @event(Role.FIXED, nodes=("1", "2", "2", "2"))
@@ -49,10 +50,10 @@ def status(world: World, *, hint: str) -> bool:
     """Ask for the status, and follow its hints until it is SAFE. The owner undoes nothing here."""
     followed = []
 
-    for _round in range(_MAX_STATUS_ROUNDS):
-        command = world.owner.run("status")
+    for attempt in range(_MAX_STATUS_ROUNDS):
+        command = world.owner.run("status", "--verbose")
         hinted = [[words for words in commands if not words.restores] for commands in problem_hints(command)]
-        chosen = [commands[int(hint) % len(commands)] for commands in hinted if commands]
+        chosen = [commands[(int(hint) + attempt) % len(commands)] for commands in hinted if commands]
 
         new = [words for words in dict.fromkeys(chosen) if words not in followed]
         if not new:
@@ -66,11 +67,14 @@ def status(world: World, *, hint: str) -> bool:
 
 
 def _merge_settings(commands: list[Words]) -> list[Words]:
-    """Give all options to one ``init``, because each one ends with a backup and its test."""
-    others = [words for words in commands if words.verb != "init"]
-    options = [word for words in commands if words.verb == "init" for word in words.words[1:]]
+    """Give all arguments to one ``accept`` and one ``init``, because each of them takes seconds."""
+    merged = [words for words in commands if words.verb not in _MERGED_VERBS]
 
-    return commands if others == commands else [*others, Words(("init", *options))]
+    for verb in _MERGED_VERBS:
+        if similar := [words for words in commands if words.verb == verb]:
+            merged.append(Words((verb, *(word for words in similar for word in words.words[1:]))))
+
+    return merged
 
 
 @event(Role.SETUP, seconds=("0", "2", "5"))
@@ -109,13 +113,8 @@ def init_again(world: World) -> bool:
 @event(Role.SETUP, weight=2, vault=("other", "same"), config=("same", "same", "other"), hint=HINT_CHOICES)
 def init_database(world: World, *, vault: str, config: str, hint: str) -> bool:
     """Set up the backups of a database outside the cluster, on the same machine."""
-    value = world.new_value("outside")
-    name = f"outside{value.rpartition('-')[-1]}"
-    address = f"{world.outside_server}/{name}"
-
-    programs = world.observer.programs
-    programs.run("psql", f"--command=create database {name}", world.outside_server)
-    programs.run("psql", f"--command=create table notes as select '{value}' as value", address)
+    name = f"outside{world.new_value('outside').rpartition('-')[-1]}"
+    address = world.create_outside_database(name)
 
     options = [f"--database={name}", f"--vault={world.directory}/{'vault' if vault == 'same' else name + '-vault'}"]
     if config == "other":

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.histories.judge.command import Command, Selector, mentions
 from tests.histories.judge.contents import SERVER_DIRECTORY, Values
-from tests.histories.judge.state import OUTSIDE, PRODUCTION, Item, State, Volume, application_in, applications_in
+from tests.histories.judge.state import PRODUCTION, Item, State, Volume, application_in, applications_in
 from tests.histories.judge.vaults import Entry, VaultReader, newest_entries
 
 _NOTHING: Values = frozenset()
@@ -98,13 +98,14 @@ class Judge:
         entries = [entry for config in recovered for entry in newest_entries(vaults.points(config))]
 
         old_writes = []
-        for item, values in status.before.protected():
-            row = application_in(item.name) if item.place != OUTSIDE else item.name.removeprefix("database ")
+        for item, values in (*status.before.protected(), *status.before.uncovered()):
+            row = application_in(item.name) or item.name.removeprefix("database ")
             loss = max(status.stated_loss(row), status.stated_loss("the cluster itself") if not item.is_file else 0)
             old_writes.append((item, frozenset(self._older_than(status.started - loss, item, values))))
 
         for application, wanted in _by_application(old_writes).items():
             self.checked["values under SAFE"] += len(wanted)
+            self.checked["applications under SAFE"] += 1
             if missing := vaults.missing(application, wanted, entries):
                 yield Violation(Promise.RECOVERABLE, application, f"no recovery key brings back {_examples(missing)}")
 

@@ -15,6 +15,8 @@ from tests.histories.judge.contents import KINDS, DatabasePrograms, Object, Valu
 
 PRODUCTION = "production"
 OUTSIDE = "outside"
+INNER_DISK = "disk"
+"""The directory in a volume at which another file system is mounted."""
 
 _APPLICATION = re.compile(r"(?<![a-z])app\d+")
 _DATA_DIRECTORIES = ("mnt", "var/lib/rancher/k3s/storage")
@@ -75,6 +77,7 @@ class State:
     set_aside: Values = frozenset()
     """The rows of the databases that PostgreSQL has under another name."""
     skipped_volumes: frozenset[str] = frozenset()
+    accepted_risks: frozenset[str] = frozenset()
 
     @property
     def values(self) -> Values:
@@ -107,24 +110,47 @@ class State:
         return any(replace(other, is_mounted=volume.is_mounted) == volume for other in intact)
 
     def is_left_out(self, volume: Volume, file: str) -> bool:
-        """Return whether the owner has asked for no backup of a file."""
+        """Return whether the owner has asked for no backup of a file, or no backup can have it."""
         namespace = f"Namespace {application_in(volume.name)}"
         settings = self.items.get(Item(PRODUCTION, namespace), frozenset())
         top_directory, _, _ = file.partition("/")
 
         is_skipped = volume.name in self.skipped_volumes or f"{namespace} drkit.dev/backup=skip" in settings
-        return is_skipped or f"{namespace} drkit.dev/exclude={top_directory}" in settings
+        is_excluded = f"{namespace} drkit.dev/exclude={top_directory}" in settings
+
+        return is_skipped or is_excluded or top_directory == INNER_DISK
 
     def protected(self) -> Iterator[tuple[Item, Values]]:
         """Yield what a backup must have: objects, databases, and the files of volumes that are in use."""
         for item, values in self.items.items():
-            if item.place in {PRODUCTION, OUTSIDE}:
+            if item.place == PRODUCTION or (item.place == OUTSIDE and not application_in(item.name)):
                 yield item, values
 
         for volume in self.volumes:
             for file, values in self.files_of(volume).items():
                 if not self.is_left_out(volume, file):
                     yield Item(volume.node, f"{volume.path}/{file}"), values
+
+    def uncovered(self) -> Iterator[tuple[Item, Values]]:
+        """Yield the applications' data that no backup takes, unless the owner has accepted that by its name."""
+        for item, values in self.items.items():
+            application = application_in(item.name)
+            is_accepted = any(risk.startswith(f"risk/outside/{application}/") for risk in self.accepted_risks)
+
+            if item.place == OUTSIDE and self._has_workload(application) and not is_accepted:
+                yield item, values
+
+        for volume in self.volumes:
+            is_accepted = f"risk/source/volumes/{volume.name}/{INNER_DISK}" in self.accepted_risks
+            if is_accepted or self.is_left_out(volume, ""):
+                continue
+
+            for file, values in self.files_of(volume).items():
+                if file.startswith(f"{INNER_DISK}/"):
+                    yield Item(volume.node, f"{volume.path}/{file}"), values
+
+    def _has_workload(self, application: str) -> bool:
+        return f"Deployment {application}/web" in self.objects_of(application)
 
 
 @dataclass(kw_only=True)
@@ -134,9 +160,10 @@ class Observer:
     disks: Mapping[str, Path]
     """The root directory of each living node."""
     outside_databases: dict[str, str] = field(default_factory=dict)
-    """The address of each database outside the cluster that drkit has agreed to back up."""
+    """The address of each database outside the cluster that an application uses or that drkit backs up."""
     skipped_volumes: set[str] = field(default_factory=set)
     """Those that the owner has left out by name."""
+    accepted_risks: set[str] = field(default_factory=set)
 
     def observe(self) -> State:
         """Return the current state. The cluster must have settled."""
@@ -172,6 +199,7 @@ class Observer:
             volume_paths=frozenset(item["spec"]["local"]["path"] for item in listings[PRODUCTION]["PersistentVolume"]),
             set_aside=frozenset(set_aside),
             skipped_volumes=frozenset(self.skipped_volumes),
+            accepted_risks=frozenset(self.accepted_risks),
         )
 
     def _read_server(self, node: str, volumes: tuple[Volume, ...], set_aside: set[str], directory: Path) -> Values:
