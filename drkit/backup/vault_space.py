@@ -44,9 +44,10 @@ class VaultSpace:
             available = self._available[vault] or 0
             if size > available:
                 raise SourceFailed(
-                    f"it is new and has {format_size(size)}, but vault {vault} has room for {format_size(available)};"
+                    f"it has {format_size(size)} of new data, but vault {vault} has room for {format_size(available)};"
                     " nothing of it was stored",
-                    "enlarge the vault, or add it to skip_volumes; to back it up all the same, name it under volumes",
+                    "enlarge the vault, or leave files out with exclude or skip_volumes;"
+                    " a new volume is backed up all the same if you name it under volumes",
                     final=True,
                 )
             self._available[vault] = available - size

@@ -25,6 +25,7 @@ from drkit.cli.common import (
     print_lines,
     repeat_config_in_hints,
     reporter,
+    require_cluster_name,
     show_json,
 )
 from drkit.cli.download_prompt import offers_downloads
@@ -39,6 +40,7 @@ from drkit.cli.restore_options import (
     ModeOption,
     NamespaceOption,
     NoAdoptOption,
+    NodeOption,
     NoSaveOption,
     OldIsDeadOption,
     OnlyOption,
@@ -52,6 +54,7 @@ from drkit.cli.restore_options import (
     TakeOption,
     TargetOption,
     VolumesOption,
+    WithoutReplacementOption,
     missing_target_error,
     parse_mode,
     parse_namespace_renames,
@@ -63,6 +66,7 @@ from drkit.common.config_option import resuming_with
 from drkit.common.errors import UsageError
 
 if TYPE_CHECKING:
+    from drkit.steps.request import RestoreRequest
     from drkit.vault.site import Site
 
 
@@ -78,6 +82,8 @@ def add_to(app: typer.Typer) -> None:
 def restore(
     ctx: typer.Context,
     to: TargetOption = "",
+    node: NodeOption = None,
+    without_replacement: WithoutReplacementOption = False,
     kubeconfig: KubeconfigOption = None,
     only: OnlyOption = None,
     path: PathOption = None,
@@ -104,7 +110,10 @@ def restore(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Restore a cluster or databases and verify the result."""
+    """Repair what is lost of the cluster. With --to, restore a cluster or databases there.
+
+    Without --to, drkit looks at every node, proposes the smallest repair, and asks.
+    """
     started = time.monotonic()  # the duration that the report shows (the RTO) counts from here
     if recovery_key and config_file:
         raise UsageError("--recovery-key and --config cannot be combined")
@@ -114,7 +123,7 @@ def restore(
         reporter().note("fetching drkit.yaml with the recovery key")
 
     from drkit.cluster.nodes.owner_keys import offering_owner_keys
-    from drkit.restore.request_checks import check_options, check_refill_options
+    from drkit.restore.request_checks import check_options, check_refill_options, check_repair_options
     from drkit.steps.request import RestoreRequest, parse_paths
 
     request = RestoreRequest(
@@ -136,11 +145,17 @@ def restore(
         old_is_dead=old_is_dead,
         manual_dns=manual_dns,
         no_save=no_save,
+        nodes=tuple(node or ()),
+        without_replacement=without_replacement,
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
-    check_refill_options(request, has_kubeconfig=kubeconfig is not None)
+
+    is_repair = kubeconfig is None and (not to or bool(node) or without_replacement)
+    if is_repair:
+        check_repair_options(request)
+    else:
+        check_refill_options(request, has_kubeconfig=kubeconfig is not None)
     ctx.with_resource(offering_owner_keys())  # machines that the owner has just set up do not know drkit's key
-    has_target = bool(to or kubeconfig)
 
     # If the restore fails, the hint that suggests --resume gets this option too.
     ctx.with_resource(resuming_with(["--no-adopt"] if no_adopt else []))
@@ -151,14 +166,17 @@ def restore(
             key = read_key(recovery_key)
             started = time.monotonic()  # the user may have needed a while to find the key
 
-            temporary = plan or not has_target  # nothing is restored, so no key may stay on this machine
-            config_file = open_configuration(key, confirm, stack, temporary=temporary, allow_rollback=allow_data_loss)
-            repeat_config_in_hints(ctx, None if temporary else config_file)
-
-        if not has_target:
-            raise missing_target_error(config_file)
+            # With --plan, nothing is restored, so no key may stay on this machine.
+            config_file = open_configuration(key, confirm, stack, temporary=plan, allow_rollback=allow_data_loss)
+            repeat_config_in_hints(ctx, None if plan else config_file)
 
         site = _open_for_restore(config_file, from_vault, started)
+
+        if is_repair:
+            rebuild_target = _repair(site, request, confirm, plan=plan, as_json=as_json)
+            if not rebuild_target:
+                return
+            request = request.replace(target=rebuild_target, nodes=())
         from drkit.cli.restore_output import adopt_if_due, preview_restore, run_restore, show_plan, show_report
 
         if plan:
@@ -169,6 +187,33 @@ def restore(
         if not no_adopt:
             report = adopt_if_due(site, report)
         show_report(report, as_json=as_json)
+
+
+def _repair(site: Site, request: RestoreRequest, confirmation: str, *, plan: bool, as_json: bool) -> str:
+    """Repair the cluster. If no node is left, return the target on which the user has agreed to rebuild it."""
+    from drkit.cli.repair import run_and_show_repair, show_proposal
+    from drkit.restore.repair.examine import ClusterIsLost
+
+    config = site.config
+    if not config.cluster.is_configured:
+        raise missing_target_error(site.file)
+
+    try:
+        if plan:
+            show_proposal(site, request, as_json=as_json)
+        else:
+            run_and_show_repair(site, request, confirmation, as_json=as_json)
+    except ClusterIsLost as error:
+        target = request.target or next(iter(config.rebuild_targets), "")
+        if not target:
+            raise
+
+        consequence = f"{error.message}; this rebuilds it from the backup, as drkit restore --to {target} does"
+        if not plan:
+            require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
+        return target
+
+    return ""
 
 
 def _is_new_machine() -> bool:

@@ -97,6 +97,12 @@ ReplaceOption = Annotated[
     bool,
     typer.Option("--replace", help="Power off the old machines first, and give their names to the new ones."),
 ]
+NodeOption = Annotated[
+    list[str] | None, typer.Option("--node", metavar="NAME", help="Replace this node, even if it still works.")
+]
+WithoutReplacementOption = Annotated[
+    bool, typer.Option("--without-replacement", help="Order no machine: move the data of a lost node to the others.")
+]
 OldIsDeadOption = Annotated[
     bool,
     typer.Option("--old-is-dead", help="Skip checking and fencing the old cluster. Use only if it is gone for good."),

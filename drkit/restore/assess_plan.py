@@ -280,7 +280,7 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
 
 
 def _find_unfinished(config: Config, plan: RestorePlan) -> PreflightFailed | None:
-    return find_unfinished_rebuild(config, plan.target) if plan.machines else None
+    return find_unfinished_rebuild(config, plan.target) if plan.mode.is_rebuild else None
 
 
 def find_unfinished_rebuild(config: Config, target: str) -> PreflightFailed | None:

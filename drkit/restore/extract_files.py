@@ -94,6 +94,7 @@ def extract_sources(
                 items=items,
                 task=task,
                 warn=warn,
+                has_other_vault=archives.has_fallback(name),
             )
             kind_of(archives[name]).restorer.extract(extraction)
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.config.model import Config
+from drkit.steps.policies import Operation
 from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summaries, read_summary
 
@@ -129,4 +130,5 @@ def _is_incomplete(summary: RestoreSummary) -> bool:
 
 def _rebuilds(restores: Iterable[RestoreSummary]) -> list[RestoreSummary]:
     final = [summary for summary in restores if not summary.plan.is_provisional]
+    final = [summary for summary in final if summary.plan.request.operation != Operation.REPAIR]
     return [summary for summary in final if summary.plan.machines or summary.plan.target == REFILL_TARGET]

@@ -55,6 +55,15 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
         raise UsageError("a rehearsal takes nothing over from the live cluster; omit --volumes and --replace")
 
 
+def check_repair_options(request: RestoreRequest) -> None:
+    """Raise ``UsageError`` for an option of ``drkit restore`` that a repair does not have."""
+    if request.has_plan_options or request.switch_off or request.give_up:
+        raise UsageError(
+            "expected --to TARGET",
+            "without it, drkit repairs lost nodes from the newest backup; to bring back data, use drkit undo NAME",
+        )
+
+
 def check_refill_options(request: RestoreRequest, *, has_kubeconfig: bool) -> None:
     """Raise ``UsageError`` for an option of ``drkit restore`` that needs ``--kubeconfig``, or does not go with it."""
     if not has_kubeconfig:

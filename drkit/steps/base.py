@@ -160,6 +160,14 @@ class Step(JournalValue):
         """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
         return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
 
+    def reason_not_to_dump(self, context: RestoreContext) -> str:  # noqa: ARG002 - for subclasses
+        """Return why the server in a workload that gets this load cannot be entered; empty if it can."""
+        return ""
+
+    def databases_not_loaded(self, context: RestoreContext) -> Collection[str]:  # noqa: ARG002 - for subclasses
+        """Return the databases that the same server had during the backup, and that the plan does not load."""
+        return ()
+
     def require_only_additions(self, call: StepCall) -> None:
         """Raise ``TargetNotEmpty`` if the step would overwrite data in the running cluster. Nothing is changed."""
 
@@ -314,6 +322,8 @@ class RestorePlan(Value):
     @property
     def command(self) -> str:
         """The start of a command that restores to the same target."""
+        if self.survey.repair:
+            return "drkit restore"
         if self.survey.refill:
             return shlex.join(["drkit", "restore", "--kubeconfig", str(self.survey.refill.kubeconfig)])
         return f"drkit restore --to {self.target}"

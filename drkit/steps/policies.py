@@ -16,6 +16,7 @@ class Operation(StrEnum):
     RESTORE = auto()
     UNDO = auto()
     REFILL = auto()
+    REPAIR = auto()
     TABLE = auto()
     EXTRACT = auto()
 
@@ -68,7 +69,7 @@ def decide_policies(operation: Operation, *, expires: bool) -> Policies:
                 asks_before_loss=False,
                 gives_up_failures=True,
             )
-        case Operation.RESTORE:
+        case Operation.RESTORE | Operation.REPAIR:
             return Policies()
         case Operation.UNDO:
             return Policies(existing_data=ExistingData.SWAP, searches_for_deleted=True, creates_unused_roles=False)

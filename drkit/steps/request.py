@@ -104,6 +104,10 @@ class RestoreRequest(Value):
     """What is overwritten in a running cluster is not saved."""
     keep_added: bool = False
     """An undo keeps the files and objects that were added since the backup."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that a repair treats as lost, whether they still work or not."""
+    without_replacement: bool = False
+    """A repair orders no machines, and moves the data of the lost nodes to the others."""
     command: str = ""
     """An undo or a refill as the user has typed it, for the hints that repeat it."""
 

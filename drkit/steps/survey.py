@@ -6,8 +6,11 @@ the restore has created for what was there.
 
 from __future__ import annotations
 
+from typing import Any
+
 from drkit.common.values import Ref, Value
 from drkit.steps.refill import Refill
+from drkit.steps.repair import Repair
 
 
 class FoundData(Value):
@@ -15,6 +18,10 @@ class FoundData(Value):
 
     kept: str = ""
     """The data that has survived the mistake, in words for the preview. The source is then not loaded."""
+    broken: str = ""
+    """Why a database server cannot be dumped. Its files are then saved and removed, and it starts as a new server."""
+    lost_claim: dict[str, Any] = {}
+    """The manifest of a claim whose volume is on a node that the cluster no longer has."""
     old_volume: str = ""
     """The PersistentVolume that has outlived its claim, and that the claim gets again."""
     node: str = ""
@@ -37,6 +44,8 @@ class Survey(Value):
     """What the live cluster has in the place of each source, by the source's name."""
     refill: Refill | None = None
     """The cluster that the user's own tools have rebuilt."""
+    repair: Repair | None = None
+    """The nodes of the live cluster that are lost."""
     is_revert: bool = False
     """An undo has saved the requested point. Returning to it also deletes what was added below the named paths."""
     is_before_loss: bool = False

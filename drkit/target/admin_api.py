@@ -133,16 +133,19 @@ class AdminApi:
             return self._reader
 
     def _hold_lease(self, route: _ApiRoute, call: StepCall) -> None:
-        """Acquire the cluster's lease, or move its renewals to a new route. A rebuild takes no lease."""
+        """Acquire the cluster's lease, or move its renewals to a new route. Starting the API needs no lease."""
+        repair = self._context.survey.repair
+        starts_api = self._context.plan.mode.is_rebuild or (repair is not None and not repair.has_api)
+
         if self._lease is not None:
             self._lease.reconnect(route.create_client(FAIL_FAST_LIMITS))
-        elif not self._context.plan.mode.is_rebuild:
+        elif not starts_api:
             client = route.create_client(FAIL_FAST_LIMITS)
             acquisition = lease.acquire_lease(client, f"restore {call.context.restore_id}", on_wait=call.note)
             self._lease = self._context.stack.enter_context(acquisition)
 
     def _open_route(self) -> _ApiRoute:
-        if uses_kubeconfig(self._context.target):
+        if uses_kubeconfig(self._context.target) and not self._context.survey.repair:
             _log.info("reaching the API server through cluster.kubeconfig: no k3s server is configured")
             return _ApiRoute(self._connect_with_kubeconfig, tunnel=None)
 
@@ -162,7 +165,10 @@ class AdminApi:
         context = self._context
         machines = self._machines
 
-        if context.plan.mode.is_rebuild:
+        if survivor := machines.surviving_server:
+            return ApiMachine(machines.existing_node(survivor), survivor.address, KUBECONFIG)
+
+        if context.plan.machines:
             direct = machines.is_reached_directly and not context.policies.isolates_workloads
             (configured,) = context.results_of(ConfiguredApi)
             address = machines.created[machines.first].server.address

@@ -24,10 +24,13 @@ def connect_target_node(node_name: str, context: RestoreContext, api: KubeApi, s
     from the configuration, or from the API server.
     """
     machines = context.shared(TargetMachines)
-    if machines.planned:  # only a rebuild plans machines
-        for machine_name, name_in_cluster in machines.node_names().items():
-            if name_in_cluster == node_name:
-                return machines.node(machine_name)
+    for machine_name, name_in_cluster in machines.node_names().items():
+        if name_in_cluster == node_name:
+            return machines.node(machine_name)
+
+    if repair := context.survey.repair:
+        return next((machines.existing_node(node) for node in repair.survivors if node.name == node_name), None)
+    if machines.planned:  # a rebuild has no other nodes
         return None
 
     if rebuilt_machine := machines.rebuilt_earlier().get(node_name):

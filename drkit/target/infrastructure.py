@@ -106,15 +106,25 @@ def resources_for_plan(
     Raises:
         ConfigurationError: the target's configuration is incomplete.
     """
+    repair = plan.survey.repair
+    machines = plan.all_machines
+    if repair and not machines:  # the lost machines are fenced all the same
+        machines = tuple(PlannedMachine(name=node.name, role=node.role, old_node=node.name) for node in repair.lost)
+
     desired = plan_resources(
         topology,
-        machine_target(target, plan.all_machines),
+        machine_target(target, machines),
         restore_id,
         keys,
         section=f"targets.{plan.target}",
         replace=plan.request.replace_servers,
-        replaced_nodes={machine.name: machine.old_node for machine in plan.all_machines},
+        replaced_nodes={machine.name: machine.old_node for machine in machines},
+        keeps_other_nodes=repair is not None,
     )
+
+    if repair:
+        lost = {node.name for node in repair.lost}
+        return replace(desired, old_servers=tuple(old for old in desired.old_servers if old.name in lost))
 
     # So far, desired.volumes are all old volumes at the provider. Keep only those that the plan attaches again. But a
     # backup without access to the API has no list of PersistentVolumes, and its datastore may use any of them.

@@ -19,17 +19,24 @@ from drkit.target.admin_api import AdminApi, admin_api
 _DELETION_SECONDS = 600.0
 
 
-class AlsoDeleted(PreflightFailed):
-    """A source cannot be restored, because an object that it needs was deleted too.
+class AlsoNeeded(PreflightFailed):
+    """A source cannot be restored without an object or another source that the request does not name.
 
     Attributes:
-        selector: the argument of ``drkit undo`` for that object. An undo of entire sources catches the error, and
-            plans again with that object added.
+        selector: the argument of ``drkit undo`` for what is needed. An undo of entire sources catches the error, and
+            plans again with that added.
     """
 
-    def __init__(self, what: str, selector: str) -> None:
-        super().__init__(f"{what} was deleted too", f"restore that first: drkit undo {selector}")
+    def __init__(self, reason: str, selector: str) -> None:
+        super().__init__(reason, f"restore that first: drkit undo {selector}")
         self.selector = selector
+
+
+class AlsoDeleted(AlsoNeeded):
+    """The object that a source needs was deleted too."""
+
+    def __init__(self, what: str, selector: str) -> None:
+        super().__init__(f"{what} was deleted too", selector)
 
 
 class MissingFromBackup(PreflightFailed):

@@ -11,8 +11,8 @@ it is first used.
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -20,16 +20,18 @@ from tempfile import gettempdir
 
 from drkit.cluster.host_keys import write_known_hosts
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.inventory import connect_machine, connect_node
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.views.nodes import INTERNAL_IP, NodeAddress, NodeView
 from drkit.common import process
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
 from drkit.common.values import from_document
-from drkit.config.sections import Server, SshConfig, Target
+from drkit.config.sections import ClusterConfig, Server, SshConfig, Target
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.refill import Refill
+from drkit.steps.repair import ExaminedNode
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.restore_summaries import journal_paths, read_summaries
 from drkit.steps.results import StepResult
@@ -139,6 +141,17 @@ class TargetMachines:
         return next(iter(self.planned))
 
     @property
+    def surviving_server(self) -> ExaminedNode | None:
+        """The k3s server that all machines of a repair join, in the place of ``first``."""
+        repair = self._context.survey.repair
+
+        return repair.server if repair else None
+
+    def existing_node(self, node: ExaminedNode) -> Node:
+        """Return a lazy connection to a node that the live cluster had before a repair."""
+        return self._cleanup.enter_context(connect_examined(self._context.config.cluster, node))
+
+    @property
     def is_reached_directly(self) -> bool:
         """Whether a host key proves which machine has an address: no jump host or forwarded port is between."""
         return not self.ssh.jump and self.ssh.port in {None, SSH_PORT}
@@ -177,6 +190,9 @@ class TargetMachines:
 
     def machine(self, name: str) -> NewNode:
         """Return a machine's settings as a node, including the address that it joins."""
+        if self.surviving_server:
+            return replace(self.created[name].node, join=self.surviving_server.ips[0])
+
         join = "" if name == self.first else self.created[self.first].node.internal[0]
         return replace(self.created[name].node, join=join)
 
@@ -239,6 +255,19 @@ class TargetMachines:
         write_known_hosts(path, {machine.address: machine.host_keys}, self.ssh.port or SSH_PORT, others=jump_host_files)
 
         return self.ssh.model_copy(update={"known_hosts": path})
+
+
+@contextmanager
+def connect_examined(cluster: ClusterConfig, node: ExaminedNode) -> Iterator[Node]:
+    """Yield a lazy connection that logs in as a backup does."""
+    view = NodeView(name=node.name, uid=node.uid, addresses=(NodeAddress(type=INTERNAL_IP, address=node.address),))
+    connection = connect_machine(cluster, view)
+
+    try:
+        yield connection
+    finally:
+        if isinstance(connection, SshNode):
+            connection.close()
 
 
 def target_ssh_settings(target: Target, cluster: SshConfig) -> SshConfig:

@@ -204,7 +204,8 @@ class LabProvider:
         (balancer,) = desired.balancers  # the preflight check has refused all but the lab's own
         with _open_lab(self._engine, self._lab_name) as lab:
             targets = {name: self._address(lab, desired, name) for name in balancer.targets}
-            self._update_targets(lab, desired.restore_id, lambda _: targets)
+            keeps_others = desired.keeps_other_nodes
+            self._update_targets(lab, desired.restore_id, lambda old: {**old, **targets} if keeps_others else targets)
             address = lab.first(ContainerRole.BALANCER).address
 
         return (ProvisionedLoadBalancer(balancer.name, (address,), ADOPTED, balancer.targets),)

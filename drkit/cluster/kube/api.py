@@ -178,7 +178,7 @@ class KubeApi(Protocol):
         """
         ...
 
-    def patch(self, path: str, patch: Object) -> Object:
+    def patch(self, path: str, patch: Object, *, dry_run: bool = False) -> Object:
         """Apply a JSON merge patch (RFC 7386) and return the object.
 
         A ``metadata.resourceVersion`` in the patch is a precondition: a mismatch fails with 409.

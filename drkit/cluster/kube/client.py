@@ -222,8 +222,12 @@ class HttpApi:
 
         return self._mutate("PATCH", path, obj, query=query, content_type=_APPLY)
 
-    def patch(self, path: str, patch: Object) -> Object:
-        return self._mutate("PATCH", path, patch, query={"fieldManager": FIELD_MANAGER}, content_type=_MERGE)
+    def patch(self, path: str, patch: Object, *, dry_run: bool = False) -> Object:
+        query = {"fieldManager": FIELD_MANAGER}
+        if dry_run:
+            query["dryRun"] = "All"
+
+        return self._mutate("PATCH", path, patch, query=query, content_type=_MERGE)
 
     def delete(self, path: str, *, uid: str = "", grace: int | None = None) -> bool:
         options: Object = {

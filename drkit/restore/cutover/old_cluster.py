@@ -141,7 +141,7 @@ def list_old_endpoints(
     api_port = api_url.port or HTTPS_PORT
     api_addresses = resolve(api_url.hostname) if api_url.hostname else frozenset()
 
-    nodes = [NodeView.of(_as_node(node)) for node in topology.get("nodes") or ()]
+    nodes = [NodeView.of(as_node(node)) for node in topology.get("nodes") or ()]
     endpoints = []
     for member in merge_members(cluster.servers, nodes):
         if not member.address:
@@ -165,7 +165,7 @@ def list_old_endpoints(
     return tuple(endpoints)
 
 
-def _as_node(entry: RecordedNode) -> dict[str, Any]:
+def as_node(entry: RecordedNode) -> dict[str, Any]:
     """Convert a topology entry to a Node object."""
     return {
         "metadata": {

@@ -93,6 +93,27 @@ rm -f -- "$1"/db/state.db "$1"/db/state.db-* "$1"/*.drkit-?????? "$1"/db/*.drkit
 mkdir -p "$1/db" && chmod 700 "$1" "$1/db"
 """
 
+# k3s refuses a second reset while the flag of an earlier one exists.
+# $1: the directory of the datastore, $2: the restore's id.
+_BEFORE_RESET_SCRIPT = """
+systemctl stop k3s && mkdir -p /etc/drkit && rm -f -- "$1/reset-flag" || exit 1
+copy="$1/etcd-before-$2"
+[ -e "$copy" ] || { rm -rf -- "$copy.new" && cp -a -- "$1/etcd" "$copy.new" && mv -- "$copy.new" "$copy"; }
+"""
+
+# The datastore is moved, because a full disk may be what has damaged it. The snapshots of k3s stay in their place.
+# $1: the server directory of k3s, $2: the directory for the previous state.
+_SET_ASIDE_SCRIPT = """
+systemctl stop k3s && mkdir -p -m 700 "$2" || exit 1
+for path in "$1"/db/etcd "$1"/db/state.db*; do
+    [ ! -e "$path" ] || mv -- "$path" "$2/" || exit 1
+done
+for path in "$1/tls" "$1/cred" "$1/token" "$1/manifests" /etc/rancher/k3s; do
+    [ ! -e "$path" ] || cp -a -- "$path" "$2/" || exit 1
+done
+sync
+"""
+
 # The arguments are further files to remove.
 _RESET_CLEANUP_SCRIPT = f'rm -f -- {_RESET_DROP_IN_PATH} {_CHECK_PATH} {_PENDING_STAMP} "$@" && systemctl daemon-reload'
 _CHECKSUM_SCRIPT = '[ -f "$1" ] && sha256sum "$1" | cut -d " " -f 1 || true'
@@ -160,10 +181,35 @@ def restore_etcd(node: Node, settings: K3sSettings, archive: DatastoreArchive, r
     if not _is_restored(node, stamp):
         install_k3s.run_script(node, _WIPE_SCRIPT, settings.server_directory)
         _ensure_snapshot(node, settings, archive)
-        _reset_etcd(node, settings, stamp, token)
+        _reset_etcd(node, settings, stamp, token, snapshot=snapshot_path(settings))
 
     drop_in = temporary_config_path(settings, "reset")
     install_k3s.run_script(node, _RESET_CLEANUP_SCRIPT, drop_in, snapshot_path(settings))
+
+
+def reset_membership(node: Node, settings: K3sSettings, restore_id: str, *, token: str) -> None:
+    """Make a k3s server the only member of its etcd, with the data that it has. It must have no ``server`` setting.
+
+    Source: docs.k3s.io/cli/etcd-snapshot, "Restoring Snapshots". Without a path, a reset restores nothing.
+    """
+    stamp = f"{restore_id} own data\n".encode()
+
+    if not _is_restored(node, stamp):
+        install_k3s.run_script(
+            node, _BEFORE_RESET_SCRIPT, settings.database_directory, restore_id, deadline=_RESET_SECONDS
+        )
+        _reset_etcd(node, settings, stamp, token, snapshot="")
+
+    install_k3s.run_script(node, _RESET_CLEANUP_SCRIPT, temporary_config_path(settings, "reset"))
+
+
+def set_datastore_aside(node: Node, settings: K3sSettings, restore_id: str) -> str:
+    """Stop k3s on a live server, keep its state and configuration, and claim it. Return the directory that has them."""
+    directory = f"{settings.server_directory}-before-{restore_id}"
+    install_k3s.run_script(node, _SET_ASIDE_SCRIPT, settings.server_directory, directory, deadline=_RESET_SECONDS)
+    install_k3s.replace_marker(node, restore_id)
+
+    return directory
 
 
 def _is_restored(node: Node, stamp: bytes) -> bool:
@@ -184,10 +230,10 @@ def _ensure_snapshot(node: Node, settings: K3sSettings, archive: DatastoreArchiv
         upload_archive(node, path, archive)
 
 
-def _reset_etcd(node: Node, settings: K3sSettings, stamp: bytes, token: str) -> None:
+def _reset_etcd(node: Node, settings: K3sSettings, stamp: bytes, token: str, *, snapshot: str) -> None:
     """Run the reset, and check that it has written the stamp. The snapshot stays, in case of another attempt."""
     node.write(_PENDING_STAMP, stamp, mode=0o600)
-    install_k3s.write_private_files(node, _reset_files(settings, token))
+    install_k3s.write_private_files(node, _reset_files(settings, token, snapshot))
 
     try:
         install_k3s.start_unit(node, k3s.SERVER_UNIT, deadline=_RESET_SECONDS)
@@ -211,11 +257,11 @@ def _k3s_rejected_token(error: RestoreFailed) -> bool:
     return any(phrase in error.message for phrase in _WRONG_TOKEN_MESSAGES)
 
 
-def _reset_files(settings: K3sSettings, token: str) -> dict[str, str]:
+def _reset_files(settings: K3sSettings, token: str, snapshot: str) -> dict[str, str]:
     """Return the files, by path, that turn the next start of k3s into a reset."""
     options = {
         "cluster-reset": True,
-        "cluster-reset-restore-path": snapshot_path(settings),
+        "cluster-reset-restore-path": snapshot,
         "token": token.strip(),
         "etcd-s3": False,
         # With a log file configured, the journal would stay empty.

@@ -183,6 +183,11 @@ def write_marker(node: Node, restore_id: str) -> None:
     _check_marker_result(node, restore_id, result, "cannot write the restore marker")
 
 
+def replace_marker(node: Node, restore_id: str) -> None:
+    """Claim a node of the live cluster. Only a repair may do that, after it has kept the node's state."""
+    write_private_files(node, {MARKER_PATH: _Marker(restore=restore_id).model_dump_json()})
+
+
 def require_unclaimed(node: Node, restore_id: str) -> None:
     """Raise ``TargetNotEmpty`` if ``write_marker`` would reject the machine, without changing anything."""
     result = _run_marker_script(node, _READ_MARKER_SCRIPT, restore_id)

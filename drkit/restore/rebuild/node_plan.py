@@ -78,7 +78,7 @@ def plan_nodes(draft: PlanDraft) -> None:
     draft.machines = _choose_machines(draft)
     first_server = draft.machines[0]
     _check_failover_placement(draft)
-    file_sources = {machine: _choose_file_source(draft, machine) for machine in draft.machines}
+    file_sources = {machine: choose_file_source(draft, machine) for machine in draft.machines}
 
     if datastore:
         draft.used_sources += [source.name for source in draft.of_kind(ETCD_HOST)]
@@ -90,7 +90,7 @@ def plan_nodes(draft: PlanDraft) -> None:
     name_the_rest(draft, file_sources)
     name_sealed_stores(draft)
     name_pinned_workloads(draft)
-    prepared = _prepare_machines(draft, file_sources)
+    prepared = prepare_machines(draft, file_sources)
     if draft.policies.isolates_workloads:
         isolated = draft.add(RestorePhase.NODES, IsolateMachines(), *prepared.values())
         prepared = dict.fromkeys(prepared, isolated)
@@ -173,7 +173,7 @@ def _old_node_names(draft: PlanDraft) -> _OldNodeNames:
     )
 
 
-def _choose_file_source(draft: PlanDraft, machine: PlannedMachine) -> str:
+def choose_file_source(draft: PlanDraft, machine: PlannedMachine) -> str:
     """Return the source with the files of the old node, or else of a similar node. Empty if there is neither."""
     source = draft.sources.get(f"server-files/{machine.old_node}")
     if not source:
@@ -240,7 +240,7 @@ def _check_token(draft: PlanDraft, file_source: str) -> None:
         )
 
 
-def _prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, str]) -> dict[PlannedMachine, str]:
+def prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, str]) -> dict[PlannedMachine, str]:
     """Return, for each machine, the step after which k3s may start on it."""
     add = partial(draft.add, RestorePhase.NODES)
     version = _k3s_version(draft)
@@ -260,7 +260,7 @@ def _prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, st
 
     prepared = {}
     for machine, source in file_sources.items():
-        step = WriteNodeFiles(machine=machine, source=source, with_token=draft.mode is RestoreMode.ETCD)
+        step = WriteNodeFiles(machine=machine, source=source, with_token=draft.mode is not RestoreMode.MANIFESTS)
         # The files wait for all machines, because they may refer to the new address of any other node. They wait for
         # k3s's installer, because it removes the service's unit and environment, tokens included, and writes its own.
         # The host's features wait for the same: exports name other nodes, and SELinux modules extend that of k3s.

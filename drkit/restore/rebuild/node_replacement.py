@@ -90,6 +90,7 @@ class RebuildSettings:
         external_etcd: the etcd that replaces the old one, with its endpoint and certificates.
         tailscale_key: replaces the key in ``vpn-auth``; empty to keep it.
         isolated: the nodes are a rehearsal's. They reach neither the tailnet nor the provider's API.
+        is_same_cluster: a repair replaces single nodes, so there is no old cluster to stay apart from.
         needs_local_path: k3s must deploy its local-path, even if the old settings disable it.
         mesh_files: the configuration of WireGuard, by new node name.
         api_addresses: those of the load balancers in front of the API server. A recreated one has new addresses.
@@ -104,6 +105,7 @@ class RebuildSettings:
     external_etcd: RestoredEtcd | None = None
     tailscale_key: str = field(default="", repr=False)
     isolated: bool = False
+    is_same_cluster: bool = False
     needs_local_path: bool = False
     api_addresses: tuple[str, ...] = ()
     mesh_files: Mapping[str, Mapping[str, NodeFile]] = field(default_factory=dict, repr=False)

@@ -23,6 +23,8 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import ClusterTopology, host_addresses
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
+from drkit.common.errors import RestoreFailed
+from drkit.common.redaction import register_secret
 from drkit.config import secrets
 from drkit.restore.rebuild import install_k3s
 from drkit.restore.rebuild.cni_settings import is_cni_object, with_cni_patch
@@ -35,6 +37,7 @@ from drkit.restore.rebuild.node_replacement import (
 )
 from drkit.restore.rebuild.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.sources.k3s import referenced_files
+from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdMachineDetails, ServerFilesDetails, source_node
 from drkit.sources.k3s.etcd_hosts.settings import RestoredEtcd, ensure_authority
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
@@ -43,6 +46,7 @@ from drkit.sources.k3s.network.wireguard import CONFIG_PATH, MeshInterface, mesh
 from drkit.sources.volumes.outside_storage import needs_packaged_provisioner
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine
+from drkit.steps.repair import ExaminedNode
 from drkit.steps.request import RestoreMode
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import ConfiguredApi
@@ -148,7 +152,7 @@ class NodeSetups:
         self.endpoint = ""
         """The new endpoint of an external PostgreSQL; empty to keep the old one."""
         secret = context.target.datastore_endpoint
-        if secret and not self._fresh:
+        if secret and context.plan.mode is RestoreMode.ETCD:
             self.endpoint = secrets.fetch(secret, f"targets.{context.plan.target}.datastore_endpoint")
 
         self._lock = threading.RLock()
@@ -171,6 +175,9 @@ class NodeSetups:
 
     def token(self) -> str:
         """Return the token that decrypts the datastore's bootstrap data, or raise ``WrongKey``."""
+        if survivor := self._machines.surviving_server:
+            return read_live_token(self._machines.existing_node(survivor), self.live_settings(survivor))
+
         old_nodes = self.old_nodes()
         old_servers = [old_nodes[name] for name in self._server_names()]
         return find_cluster_token(old_servers, DatastoreDetails.of(self._sources[DATASTORE]).bootstrap)
@@ -178,6 +185,25 @@ class NodeSetups:
     def settings(self) -> k3s.K3sSettings:
         """Return the k3s settings of the node that the first k3s server replaces."""
         return k3s.parse_settings(self.old_nodes()[self._machines.first].contents)
+
+    def live_files(self, node: ExaminedNode) -> dict[str, NodeFile]:
+        """Return what the files that configure k3s on a surviving node have now. The backup knows their paths."""
+        source = f"server-files/{node.name}"
+        backed_up = self._read_archive(source) if source in self._sources else {k3s.CONFIG: NodeFile(b"")}
+        configuration = K3sConfigEditor(backed_up, install_k3s.UNITS[node.role]).files()
+
+        connection = self._machines.existing_node(node)
+        contents = {path: connection.read(path) for path in configuration}
+        return {
+            path: replace(configuration[path], content=content)
+            for path, content in contents.items()
+            if content is not None
+        }
+
+    def live_settings(self, node: ExaminedNode) -> k3s.K3sSettings:
+        contents = {path: file.content for path, file in self.live_files(node).items()}
+
+        return k3s.parse_settings(contents, install_k3s.UNITS[node.role])
 
     def missing_files(self) -> list[str]:
         """Return a warning for each file that a node's settings refer to but that was not backed up."""
@@ -322,6 +348,7 @@ class NodeSetups:
                     tailscale_key=self.tailscale_key() if self._context.results_of(JoinedTailnet) else "",
                     api_addresses=shared[0].api_addresses if shared else (),
                     isolated=is_isolated,
+                    is_same_cluster=self._context.survey.repair is not None,
                     needs_local_path=is_isolated and needs_packaged_provisioner(self._context.topology),
                     mesh_files={created[name].node.name: mesh_files(links) for name, links in self.mesh().items()},
                 )
@@ -397,7 +424,7 @@ class NodeSetups:
     def _new_node(self, name: str) -> NewNode:
         """Return a machine as a node. If the old node had its address in a VPN, so has this one."""
         node = self._with_vpn_addresses(name)
-        if name == self._machines.first:
+        if name == self._machines.first or self._machines.surviving_server:
             return node
 
         first_server = self._with_vpn_addresses(self._machines.first)
@@ -447,6 +474,17 @@ class NodeSetups:
 
     def _are_in_mesh(self, machines: Iterable[str]) -> bool:
         return all(self.mesh().get(machine) for machine in machines)
+
+
+def read_live_token(node: Node, settings: k3s.K3sSettings) -> str:
+    """Return the token of a running cluster, which may have been rotated since the backup."""
+    path = f"{settings.server_directory}/token"
+    token = (node.read(path) or b"").decode(errors="replace").strip()
+    if not token:
+        raise RestoreFailed(f"{node.name}: {path} not found", "restart k3s on it, which writes this file")
+
+    register_secret(k3s.token_password(token))
+    return register_secret(token)
 
 
 def _borrow_tailscale_login(archives: Iterable[Mapping[str, NodeFile]]) -> dict[str, NodeFile]:

@@ -35,6 +35,7 @@ from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.database_steps import planned_databases
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
+from drkit.target.fenced_nodes import update_fenced_nodes
 from drkit.target.infrastructure import checking_machines, connect_existing_machine
 from drkit.target.isolation.machines import remove_isolation
 from drkit.target.machines import TargetMachines
@@ -166,6 +167,7 @@ class RemoveStaleObjects(Step):
         move_restored_storage(api, storage_moves(context))
         cleanup = cluster_api.remove_stale_objects(api, request)
         _report_cleanup(call, cleanup)
+        update_fenced_nodes(api, admit=request.nodes)
         _rewrite_cni(api, call)
 
         is_isolated = context.policies.isolates_workloads

@@ -153,7 +153,8 @@ class CreateMachine(Step):
         listed = _listed_addresses(context.topology, old_node)
 
         reminders = list(address_reminders(old_node, listed, addresses))
-        if self.machine == context.plan.machines[0]:  # the first k3s server
+        is_first_server = self.machine == context.plan.machines[0] and self.machine.role == "server"
+        if is_first_server:
             reminders += api_reminders(context.plan.mode, addresses)
         for reminder in reminders:
             call.reissue(reminder.what, reminder.detail)

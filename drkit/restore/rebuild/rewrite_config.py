@@ -430,7 +430,7 @@ def _rewrite_server_settings(machine: NewNode, rebuild: RebuildSettings, changes
     elif not changes.editor.is_enabled("cluster-init"):
         changes.set("cluster-init", value=True)
 
-    if changes.editor.is_enabled("etcd-s3"):
+    if changes.editor.is_enabled("etcd-s3") and not rebuild.is_same_cluster:
         changes.set("etcd-s3", value=False)
         changes.note("snapshots to S3 are off to keep them apart from the old cluster's: re-enable etcd-s3 later")
 

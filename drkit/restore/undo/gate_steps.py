@@ -194,7 +194,8 @@ def _servers_for_save(context: RestoreContext, cluster: ClusterPods, saved: Sequ
     running = [pod for pod in cluster.existing() if is_on_node(pod)]
     unsaved = {data.location.server for data in saved}
 
-    servers = context.plan.pending.workloads
+    broken = {data.location.server for data in planned_data(context) if context.survey.data_of(data.source).broken}
+    servers = [server for server in context.plan.pending.workloads if server not in broken]
     return tuple(server for server in servers if server in unsaved or any(belongs_to(pod, server) for pod in running))
 
 

@@ -29,7 +29,7 @@ from itertools import groupby
 from drkit.backup.create_point import create_point
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, SourceFailed
+from drkit.common.errors import DrkitError, Interrupted, NodeUnreachable, PreflightFailed, SourceFailed
 from drkit.common.values import Ref
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import with_readable_sources
@@ -47,8 +47,19 @@ from drkit.vault.site import Site
 _NOT_SAVED = "cannot save the current state, so it was not changed"
 
 
-def find_live_data(backups: Backups, plan: RestorePlan) -> dict[str, FoundData]:
-    """Return what the live cluster has in the place of a plan's sources. Nothing is changed."""
+class NotSaved(PreflightFailed):
+    """The live data of ``sources`` could not be saved."""
+
+    sources: Collection[str] = ()
+
+
+def find_live_data(backups: Backups, plan: RestorePlan, failed_dumps: Collection[str] = ()) -> dict[str, FoundData]:
+    """Return what the live cluster has in the place of a plan's sources. Nothing is changed.
+
+    Args:
+        failed_dumps: the sources that this undo has tried to save, without success.
+    """
+    from drkit.restore.undo.broken_servers import find_broken_servers  # noqa: PLC0415 - slow to import
     from drkit.restore.undo.live_storage import find_live_volumes  # noqa: PLC0415 - slow to import
 
     # The plan does not read a volume that has only a dumped database, but the data may have survived in it.
@@ -57,9 +68,17 @@ def find_live_data(backups: Backups, plan: RestorePlan) -> dict[str, FoundData]:
     with ExitStack() as stack:
         context = backups.context(with_readable_sources(plan, backups, requested), stack, restore_id="plan")
         try:
-            return context.sources.with_fallback(partial(find_live_volumes, context), backups.warnings.append)
+            found = context.sources.with_fallback(partial(find_live_volumes, context), backups.warnings.append)
+            broken = find_broken_servers(backups, context, failed_dumps)
+        except NodeUnreachable as error:
+            raise PreflightFailed(error.message, "if the node is lost, run: drkit restore", transient=True) from error
         except SourceFailed as error:  # its exit code would mean that a part was restored
             raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
+
+    for source, reason in broken.items():
+        found[source] = found.get(source, FoundData()).replace(broken=reason)
+
+    return found
 
 
 def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()) -> tuple[PlannedChange, ...]:
@@ -231,9 +250,10 @@ def _source_of(selector: str) -> str:
     return find_kind(selector).restorer.source_selector(selector)
 
 
-def _refuse_unsaved(context: RestoreContext, reason: str, failed: Sequence[str], hint: str = "") -> PreflightFailed:
+def _refuse_unsaved(context: RestoreContext, reason: str, failed: Sequence[str], hint: str = "") -> NotSaved:
     """Return the refusal to go on. Its last hint gives up only what could not be saved."""
-    refusal = PreflightFailed(f"{_NOT_SAVED}: {reason}", hint or "remove the cause, and repeat the command")
+    refusal = NotSaved(f"{_NOT_SAVED}: {reason}", hint or "remove the cause, and repeat the command")
+    refusal.sources = set(map(_source_of, failed))
 
     if context.policies.fills_new_cluster:
         refusal.add_hint("repeat the command once the pods are ready")

@@ -41,7 +41,7 @@ from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import count_files, has_any_path, has_file_before
 from drkit.sources.volumes.files import spellings
-from drkit.sources.volumes.surviving_steps import mounts_volume, pin_command
+from drkit.sources.volumes.surviving_steps import claim_to_renew, mounts_volume, pin_command
 from drkit.steps.base import RestoreContext
 from drkit.steps.request import LATEST
 from drkit.steps.survey import FoundData
@@ -200,9 +200,7 @@ class _LiveStorage:
 
     def _can_reuse(self, volume: Object, ref: Ref) -> bool:
         """Return whether a volume is free for a claim, and will still exist when the claim does."""
-        hostnames = affinity_hostnames(volume["spec"])
-        has_lost_its_node = bool(hostnames) and self._node_by_hostname.keys().isdisjoint(hostnames)
-        if has_lost_its_node or _claim_of(volume) not in {None, ref}:
+        if self._has_lost_its_node(volume) or _claim_of(volume) not in {None, ref}:
             return False
 
         if _is_retained(volume) or not restorable.provisioner(volume):
@@ -211,6 +209,11 @@ class _LiveStorage:
         # A deleted claim holds its volume for as long as a pod uses it. The pods of a deleted namespace are stopping.
         claim = self._storage.claims.get(ref, {})
         return bool(claim) and is_bound(claim, volume) and not self._live.is_terminating(ref.namespace)
+
+    def _has_lost_its_node(self, volume: Object) -> bool:
+        hostnames = affinity_hostnames(fields.mapping(volume, "spec"))
+
+        return bool(hostnames) and self._node_by_hostname.keys().isdisjoint(hostnames)
 
     def passed_over(self, reused: Collection[str]) -> Iterator[tuple[Ref, str]]:
         """Yield the claim and the name of each retained volume whose place gets a backup instead."""
@@ -231,6 +234,13 @@ class _LiveStorage:
     # What is in it
 
     def look_at(self, volume: _Volume) -> FoundData:
+        if self._has_lost_its_node(volume.stored_on):
+            if self._request.paths:
+                hint = f"restore all of it: drkit undo {volume.source}"
+                raise PreflightFailed(f"{volume.source} is on a node that the cluster no longer has", hint)
+
+            return FoundData(lost_claim=claim_to_renew(self._storage.claims[volume.ref]))
+
         node = self._choose_node(volume)
         directory = self._directory(node, volume.path)
 

@@ -16,13 +16,13 @@ forecast, and the plan is made again after the recovery.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from datetime import datetime
 from itertools import takewhile
 
 from drkit.backup.settle_shrinkage import settle_shrinkage
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref, Value
 from drkit.restore.assess_plan import assess_plan, require_ready
@@ -32,10 +32,17 @@ from drkit.restore.prepare import Preparation, build_first_plan, plan_restore, p
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.report import RestoreReport
 from drkit.restore.resolve_request import sources_with_items
-from drkit.restore.undo.live_changes import LiveData, find_live_data, list_changes, overwritten_by, removal_commands
+from drkit.restore.undo.live_changes import (
+    LiveData,
+    NotSaved,
+    find_live_data,
+    list_changes,
+    overwritten_by,
+    removal_commands,
+)
 from drkit.restore.undo.request import is_one_table
 from drkit.sources.interfaces.restorer import CreatedTable, RestoredTable
-from drkit.sources.kinds import continuous_archives
+from drkit.sources.kinds import continuous_archives, find_kind
 from drkit.sources.selectors import known_sources, resolve_archived
 from drkit.steps.base import RestorePlan
 from drkit.steps.executor import run_without_journal
@@ -43,13 +50,14 @@ from drkit.steps.plan_contents import PlannedChange, PlannedSource
 from drkit.steps.policies import Operation
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.restore_summaries import restore_time
-from drkit.target.live_objects import AlsoDeleted, MissingFromBackup
+from drkit.target.live_objects import AlsoNeeded, MissingFromBackup
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
 
+_DUMPED_KINDS = frozenset({"command", "database", "globals"})
 _CLUSTERS = "clusters.postgresql.cnpg.io/"
 
 
@@ -84,17 +92,43 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
     preparation = _prepare_undo(site, request, reporter)
     if preparation.request.table:
         return _restore_table(preparation)
-    return run_undo(site, preparation, approve)
+    try:
+        return run_undo(site, preparation, approve)
+    except NotSaved as error:
+        only_dumps_failed = all(find_kind(source).name in _DUMPED_KINDS for source in error.sources)
+        if not only_dumps_failed:
+            raise
+
+        return _undo_with_files_saved(site, preparation, approve, error)
+
+
+def _undo_with_files_saved(
+    site: Site, preparation: Preparation, approve: Callable[[UndoPreview], None], failure: NotSaved
+) -> UndoResult:
+    """Start over, and save as files what could not be dumped. Raise ``failure`` again if that is not possible."""
+    try:
+        plan, _preview = _compare_with_live(preparation, failure.sources)
+    except PreflightFailed as error:
+        failure.add_hint(f"its files cannot be saved instead: {error.message}")
+        raise failure from error
+
+    if not any(plan.survey.data_of(source).broken for source in failure.sources):
+        raise failure
+
+    preparation.backups.reporter.warn(f"{failure.message}; its files are saved instead")
+    return run_undo(site, preparation, approve, failure.sources)
 
 
 def _prepare_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> Preparation:
     return prepare(site, request.as_typed("drkit", "undo", *request.only), Operation.UNDO, reporter)
 
 
-def run_undo(site: Site, preparation: Preparation, approve: Callable[[UndoPreview], None]) -> UndoResult:
+def run_undo(
+    site: Site, preparation: Preparation, approve: Callable[[UndoPreview], None], failed_dumps: Collection[str] = ()
+) -> UndoResult:
     """Have the changes of a plan for the live cluster approved, save what they overwrite, and make them."""
     backups = preparation.backups
-    plan, first_preview = _compare_with_live(preparation)
+    plan, first_preview = _compare_with_live(preparation, failed_dumps)
     if not first_preview.changes and not plan.is_provisional:
         return UndoResult(**dict(first_preview))
     approve(first_preview)
@@ -128,10 +162,11 @@ def settle_alarms(site: Site, backups: Backups, plan: RestorePlan, changes: Sequ
 
     sources = {planned.source for planned in plan.sources}
     creates_server = any(_is_server(change.creates, plan) for change in changes if change.creates)
+    resets_server = any(found.broken for found in plan.survey.data.values())
 
     try:
         for archive in continuous_archives(site, backups.reporter):
-            archive.settle_undo(sources, into_new_servers=creates_server or plan.survey.is_before_loss)
+            archive.settle_undo(sources, into_new_servers=creates_server or resets_server or plan.survey.is_before_loss)
     except DrkitError as error:
         backups.reporter.warn(f"{error.message}; if drkit status reports a changed history, run drkit accept")
 
@@ -166,11 +201,11 @@ def selects_table(site: Site, request: RestoreRequest) -> bool:
     return is_one_table([resolve_archived(request.only[0], sources, site.config)])
 
 
-def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPreview]:
+def _compare_with_live(preparation: Preparation, failed_dumps: Collection[str] = ()) -> tuple[RestorePlan, UndoPreview]:
     """Return the plan and its changes.
 
     A source may need an object that was deleted with it, as a volume needs its claim. The plan then grows to include
-    that object. Only for single files does ``AlsoDeleted`` ask the user to restore it. If the chosen backup does not
+    that object. Only for single files does ``AlsoNeeded`` ask the user to restore it. If the chosen backup does not
     have such an object, the search starts again, for the last backup that has it.
     """
     backups = preparation.backups
@@ -178,12 +213,12 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
     plan = preparation.plan
 
     try:
-        plan = _with_live_data(backups, plan)
+        plan = _with_live_data(backups, plan, failed_dumps)
         return plan, _preview(backups, plan)
-    except AlsoDeleted as error:
+    except AlsoNeeded as error:
         if request.paths or error.selector in request.only:
             raise
-        _log.info("also restoring %s: the requested data needs it, and it was deleted too", error.selector)
+        _log.info("also restoring %s: %s", error.selector, error.message)
         selector = error.selector
     except MissingFromBackup as error:
         if request.point != LATEST or error.selector in request.only:
@@ -192,15 +227,16 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
         selector = error.selector
 
     request = request.replace(only=(selector, *request.only))
-    return _compare_with_live(Preparation(backups, request, build_first_plan(backups, request, plan.survey)))
+    grown = Preparation(backups, request, build_first_plan(backups, request, plan.survey))
+    return _compare_with_live(grown, failed_dumps)
 
 
-def _with_live_data(backups: Backups, plan: RestorePlan) -> RestorePlan:
+def _with_live_data(backups: Backups, plan: RestorePlan, failed_dumps: Collection[str]) -> RestorePlan:
     """Plan again with what the live cluster has. A refill has made a survey of its own."""
     if plan.mode is not RestoreMode.PARTIAL or plan.survey.refill:
         return plan
 
-    found = find_live_data(backups, plan)
+    found = find_live_data(backups, plan, failed_dumps)
     return plan_with_recovery(backups, plan.request, plan.survey.replace(data=found)) if found else plan
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -51,7 +50,7 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
     try:
         api = connect_cluster(config.cluster, _HEALTH_LIMITS)
     except DrkitError as error:
-        return LiveCluster(_health_after(error, config))
+        return LiveCluster(_health_after(error))
     if api is None:
         return LiveCluster(health=None)
 
@@ -59,9 +58,9 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
         try:
             health = _read_health(api)
         except OtherCluster as error:
-            return LiveCluster(_health_after(error, config), (risk("cluster", error.message, error.hint),))
+            return LiveCluster(_health_after(error), (risk("cluster", error.message, error.hint),))
         except DrkitError as error:
-            health = _health_after(error, config)
+            health = _health_after(error)
 
         if health.is_down or not with_findings:
             return LiveCluster(health)
@@ -69,10 +68,10 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
         return LiveCluster(health, _read_findings(api, config))
 
 
-def _health_after(error: DrkitError, config: Config) -> ClusterHealth:
+def _health_after(error: DrkitError) -> ClusterHealth:
     if isinstance(error, KubeUnreachable | NodeUnreachable):
         _log.info("the cluster does not answer: %s", error.message)
-        return ClusterHealth(Answer.NO, "its API server does not answer", _rebuild_hint(config))
+        return ClusterHealth(Answer.NO, "its API server does not answer", _REPAIR_COMMAND)
 
     return ClusterHealth(Answer.UNKNOWN, error.message, "drkit check")
 
@@ -85,14 +84,8 @@ def _read_health(api: KubeApi) -> ClusterHealth:
         detail += f", but not {join_truncated(unready, _MAX_NAMES)}"
 
     if unready or not nodes:
-        return ClusterHealth(Answer.PARTLY, detail, "kubectl describe nodes")
+        return ClusterHealth(Answer.PARTLY, detail, _REPAIR_COMMAND)
     return ClusterHealth(Answer.YES, detail)
-
-
-def _rebuild_hint(config: Config) -> str:
-    if targets := config.rebuild_targets:
-        return f"drkit restore --to {shlex.quote(targets[0])}  # if it is lost"
-    return "drkit runbook every-node-lost"
 
 
 def _read_findings(api: KubeApi, config: Config) -> tuple[Finding, ...]:
@@ -126,3 +119,6 @@ def _check_new_storage(api: KubeApi, config: Config) -> Iterator[Finding]:
     if new_storage:
         names = join_truncated([f"{ref.name} in {ref.namespace}" for ref in new_storage], _MAX_NAMES)
         yield risk(NEW_STORAGE, f"in use since the last backup, and perhaps with older files: {names}", "drkit backup")
+
+
+_REPAIR_COMMAND = "drkit restore  # looks at every node, and asks before it changes anything"

@@ -117,6 +117,11 @@ def adopt_after_restore(file: Path, report: RestoreReport, reporter: Reporter) -
     return _update_report(report, findings)
 
 
+def protect_again(file: Path, reporter: Reporter) -> Iterator[Finding]:
+    """Publish the configuration of a repaired cluster, and back that up. Its jobs have never stopped."""
+    return _Adoption(file, history=None, reporter=reporter).publish_and_back_up()
+
+
 def _update_report(report: RestoreReport, findings: Iterable[Finding]) -> RestoreReport:
     report = report.replace(adoption=tuple(findings))
     with suppress(OSError):  # the caller prints the findings too
@@ -141,9 +146,12 @@ class _Adoption:
             if self._is_configured:
                 yield from self._protect()
 
-    def _protect(self) -> Iterator[Finding]:
+    def publish_and_back_up(self) -> Iterator[Finding]:
         yield from _run_part("recovery key", self._publish, consequence="a new machine would get the old settings")
         yield from _run_part("backup", self._back_up, consequence=NOT_ADOPTED.message)
+
+    def _protect(self) -> Iterator[Finding]:
+        yield from self.publish_and_back_up()
 
         config = load_config(self._file)
         start_schedule = partial(start_jobs, self._file, self._reporter)

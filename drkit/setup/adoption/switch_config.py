@@ -39,7 +39,7 @@ from drkit.target.machines import CreatedMachine, ip_family
 
 _LOGIN_SECONDS = 30.0
 _HTTPS_PORT = 443
-_API_SERVER_NAME = "kubernetes"
+API_SERVER_NAME = "kubernetes"
 """Every API server's certificate has this name, whereas it may not have the public address."""
 
 _log = logging.getLogger(__name__)
@@ -87,6 +87,19 @@ def revert_config(file: Path, restore_id: str) -> bool:
     return True
 
 
+def install_key_on_spares(config: Config, history: RestoreHistory, ssh: SshConfig) -> None:
+    """Give drkit's key to machines that the owner has set up. The first backup reports those that are down."""
+    target = config.targets.get(history.plan.target)
+    if target and target.creates_machines:
+        return
+
+    for created in CreatedMachine.all_of(history).values():
+        node = connect_node(created.server.name, created.server.address, ssh)
+        if isinstance(node, SshNode):
+            with suppress(NodeUnreachable):
+                node.install_key()
+
+
 def _adoption_directory(file: Path, restore_id: str) -> Path:
     return file.parent / "adopted" / f"{file.stem}-{restore_id}"
 
@@ -112,7 +125,7 @@ class _Switch:
     def prepare(self) -> dict[KeyPath, Any]:
         """Write the new files, test the login, and return the changes to ``drkit.yaml``. None removes a setting."""
         ssh = write_host_keys(self._directory / "known_hosts", self._config, self._history)
-        self._install_key(ssh)
+        install_key_on_spares(self._config, self._history, ssh)
 
         node = connect_node(self._first_server.name, self._first_server.address, ssh)
         node.run(["true"], deadline=_LOGIN_SECONDS)
@@ -136,18 +149,6 @@ class _Switch:
             changes["targets", name, "ssh"] = login
 
         return changes | self._drill_changes()
-
-    def _install_key(self, ssh: SshConfig) -> None:
-        """Give drkit's key to machines that the owner has set up. The first backup reports those that are down."""
-        target = self._config.targets.get(self._history.plan.target)
-        if target and target.creates_machines:
-            return
-
-        for created in self._machines.values():
-            node = connect_node(created.server.name, created.server.address, ssh)
-            if isinstance(node, SshNode):
-                with suppress(NodeUnreachable):
-                    node.install_key()
 
     def _as_setting(self, value: object) -> object:
         """Return a path as text, relative to ``drkit.yaml`` if it is below that directory. Leave other values alone."""
@@ -189,7 +190,7 @@ class _Switch:
         file = self._directory / "kubeconfig"
         for port in ports:
             url = f"https://{join_host_port(self._first_server.address, port)}"
-            access = replace(old_access, server=url, server_name=_API_SERVER_NAME)
+            access = replace(old_access, server=url, server_name=API_SERVER_NAME)
             state.write_durably(file, render_kubeconfig(access))
 
             if self._reaches_new_cluster(load_kubeconfig(file)):

@@ -16,11 +16,11 @@ from drkit.common.values import Ref
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import find_target_pod, source_config
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod, find_workloads
+from drkit.sources.commands.workload_start import starts_empty
 from drkit.sources.interfaces.saved_state import SavedState
 from drkit.steps.base import RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
-from drkit.target.gate.keeper import is_server_held
 from drkit.target.live_objects import LiveObjects
 
 
@@ -40,7 +40,7 @@ class DeleteAddedData(Step):
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         cluster = context.shared(LiveObjects)
         exists = any(find_workloads(self.workload, partial(cluster.get, self.workload.namespace)))
-        if not exists or is_server_held(cluster.api, self.workload, self.source):
+        if not exists or starts_empty(context, self.workload, self.source):
             return  # nothing is saved then, so nothing is deleted
 
         try:

@@ -26,11 +26,12 @@ from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_wo
 from drkit.sources.commands.workload_start import (
     START_POLL_SECONDS,
     START_SECONDS,
-    exists_before_undo,
+    find_obstacle,
     is_original,
     let_workload_start,
     name_loading_volume,
     require_own_storage,
+    starts_empty,
 )
 from drkit.sources.interfaces.saved_state import SavedState
 from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
@@ -91,16 +92,17 @@ class LoadDump(Step):
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         """Yield what ``drkit undo`` shows before it asks. It first backs up the source that a change overwrites."""
-        live = context.shared(LiveObjects)
-        exists = exists_before_undo(context, self.workload)
-
-        # A workload that waits at the gate for this dump needs no saving: either it is new, or an interrupted undo
-        # has saved its data already.
-        has_unsaved_data = exists and not is_server_held(live.api, self.workload, self.source)
-        if has_unsaved_data:
-            yield PlannedChange(f"replace the data of {self.workload} with {self.source}", overwrites=self.source)
-        else:
+        if starts_empty(context, self.workload, self.source):
             yield PlannedChange(f"load {self.source} into {self.workload}")
+        else:
+            yield PlannedChange(f"replace the data of {self.workload} with {self.source}", overwrites=self.source)
+
+    def reason_not_to_dump(self, context: RestoreContext) -> str:
+        entry = source_config(context, self.source, self.workload)
+        if entry.commands:  # nothing says which files the user's commands would save
+            return ""
+
+        return find_obstacle(lambda: find_workload_pod(context.shared(LiveObjects).api, entry).probe())
 
     def require_only_additions(self, call: StepCall) -> None:
         if not call.context.shared(LiveObjects).has_namespace(self.workload.namespace):
@@ -218,7 +220,7 @@ def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
     if is_original(pod.pod, plan):
         # With other sources in the plan, --allow-data-loss may have been given for one of those.
         accepts_loss = plan.accepts_further_loss and len(plan.sources) == 1
-        return "optional" if accepts_loss else "required"
+        return "optional" if accepts_loss or plan.request.no_save else "required"
 
     # In a rebuilt cluster, a workload has no data unless it got a volume that outlived the old cluster.
     may_have_data = plan.mode is RestoreMode.PARTIAL or plan.request.volumes == FROM_BACKUP

@@ -30,7 +30,7 @@ _KNOWN_PHRASES = (
 )
 _KNOWN_PHRASE = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)", re.IGNORECASE)
 
-_MYSQL_CODE = r"(?!164[2-4])\d{4}"
+_MYSQL_CODE = r"(?!164[2-4])\d{3,4}"
 """The excluded codes carry the text of a SIGNAL statement, which may have values without quotes."""
 _MYSQL_DUMP = r"\S*(?:mysqldump|mariadb-dump): "
 _REASON_FORMATS = tuple(
@@ -49,7 +49,7 @@ _REASON_FORMATS = tuple(
 """How the databases' clients print an error of their server. These servers put values into quotes or braces."""
 
 _NAMED_OBJECT = (
-    r"""(?i:table|view|database|schema|relation|collection|column|user|role) (?:`[\w.$-]+`|'[\w.$-]+'|"[\w.$-]+")"""
+    r"""(?i:table|view|database|schema|relation|collection|column|user|role) (?:`[\w.$-]+`|'[\w./$-]+'|"[\w.$-]+")"""
 )
 _WORD = r"\(?[A-Za-z_]+(?:n't|-[a-z]+|\(s\))?\)?"
 _TOKEN = re.compile(rf"(?P<public>(?:{_NAMED_OBJECT}|{_WORD})[.,:;]?(?!\S))|\S+")

@@ -6,13 +6,13 @@ of the claims that had the dumped data, in the workload's namespace.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.cluster.workloads.cluster_pods import expected_pods
-from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
+from drkit.common.errors import KubeUnreachable, PreflightFailed, PrerequisiteRefused, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.sources.commands.workload_pod import find_workloads, list_running_pods, workload_paths
@@ -22,7 +22,7 @@ from drkit.steps.base import RestoreContext, RestorePlan, StepCall
 from drkit.steps.request import RestoreMode
 from drkit.target.admin_api import admin_api
 from drkit.target.gate.data_users import claims_of
-from drkit.target.gate.keeper import gatekeeper
+from drkit.target.gate.keeper import gatekeeper, is_server_held
 from drkit.target.live_objects import LiveObjects
 
 START_SECONDS = 600.0
@@ -54,7 +54,32 @@ def name_loading_volume(call: StepCall, workload: Ref, claims: Collection[str]) 
     return ""
 
 
-def exists_before_undo(context: RestoreContext, workload: Ref) -> bool:
+def starts_empty(context: RestoreContext, workload: Ref, source: str) -> bool:
+    """Return whether an undo finds no server to dump, and loads a source into a server that it has to start.
+
+    Raises:
+        PreflightFailed: the workload is missing, and the plan does not create it.
+    """
+    if not _exists_before_undo(context, workload) or context.survey.data_of(source).broken:
+        return True
+
+    # A workload that waits at the gate is new, or an interrupted undo has saved its data already.
+    return is_server_held(context.shared(LiveObjects).api, workload, source)
+
+
+def find_obstacle(enter: Callable[[], object]) -> str:
+    """Return why a server cannot be entered, or an empty string. An unreachable API says nothing, and is raised."""
+    try:
+        enter()
+    except KubeUnreachable:
+        raise
+    except SourceFailed as error:
+        return error.message
+
+    return ""
+
+
+def _exists_before_undo(context: RestoreContext, workload: Ref) -> bool:
     """Return whether the live cluster has the workload. In a refill, it must also run.
 
     Raises:

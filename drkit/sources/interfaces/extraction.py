@@ -29,6 +29,8 @@ class ExtractCall:
     warn: Callable[[str], None]
     items: Sequence[str] = ()
     """The selectors of the requested objects inside the source; empty for all of it."""
+    has_other_vault: bool = False
+    """Whether the source is read from another vault if this one is damaged."""
 
     @property
     def vault(self) -> Vault:

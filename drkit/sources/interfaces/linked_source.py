@@ -36,7 +36,7 @@ class TransferCall:
         wait_for_turn: takes the name of a machine, and waits until another transfer may run there. The turn lasts
             until the context is left.
         create_repository: creates ``repository`` if it is missing.
-        reserve_space: for a source that is new. It takes a function that returns the source's size in bytes, and
+        reserve_space: for new data. It takes a function that returns the source's size in bytes, and
             raises ``SourceFailed`` if the vault has no room for that.
     """
 

@@ -14,11 +14,13 @@ from collections.abc import Callable, Iterator
 from drkit.cluster.sql.redaction import public_reason
 from drkit.cluster.sql.session import quote_literal, try_statement
 from drkit.common.errors import PreflightFailed, VerificationFailed
-from drkit.common.findings import Finding
+from drkit.common.findings import Finding, Severity
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.roles import describe_md5_passwords
+from drkit.sources.postgres.stored_dump import read_globals
 from drkit.sources.postgres.verify_dump import restored_database, roles_major, verify_roles
 
 _log = logging.getLogger(__name__)
@@ -58,7 +60,10 @@ def check_roles(call: VerifyCall, major: int) -> list[Finding]:
     def find_problems(version: int) -> list[str]:
         return [finding.message for finding in verify_roles(call, version)]
 
-    return _new_problems(find_problems, current=roles_major(call), upgraded=major)
+    problems = _new_problems(find_problems, current=roles_major(call), upgraded=major)
+    logins = describe_md5_passwords(read_globals(call.vault, call.entry), major)
+
+    return [*problems, *(Finding(severity=Severity.WARNING, message=login) for login in logins)]
 
 
 def _new_problems(find_problems: Callable[[int], list[str]], *, current: int, upgraded: int) -> list[Finding]:

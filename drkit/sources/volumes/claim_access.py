@@ -205,7 +205,7 @@ class ClaimAccess:
         if node is None:
             raise SourceFailed(
                 f"the volume of {self} is on {name}, which is not a node of the cluster",
-                "recreate its PersistentVolume with a nodeAffinity for an existing node",
+                f"to restore it on another node: drkit undo volumes/{self}",
             )
         return node
 

@@ -148,3 +148,11 @@ def measure_bytes(directory: VolumeDirectory) -> int:
     # du fails if a file is deleted meanwhile, and prints its total all the same.
     kibibytes, _, _ = result.stdout.partition(b"\t")
     return int(kibibytes) * 1024 if kibibytes.isdigit() else 0
+
+
+def measure_free_bytes(directory: VolumeDirectory) -> int | None:
+    """Return the space that root can use on a volume's disk, or None if the node cannot tell."""
+    result = directory.node.run(["stat", "-f", "-c", "%f %S", directory.path], deadline=_MEASURE_SECONDS)
+    blocks, _, block_bytes = result.stdout.strip().partition(b" ")
+
+    return int(blocks) * int(block_bytes) if blocks.isdigit() and block_bytes.isdigit() else None

@@ -24,6 +24,7 @@ from drkit.common import stall_timer
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SimilarNameExists, VerificationFailed
 from drkit.common.progress import Task
 from drkit.common.retries import RESTART_SECONDS, retry, while_unreachable
+from drkit.common.state_files import StateFile
 from drkit.common.text_format import printable_name
 from drkit.common.values import Value
 from drkit.sources.interfaces.linked_source import RepositoryShare, ShareResult
@@ -34,6 +35,7 @@ from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import DAMAGE_HINT
 from drkit.vault.copies.copied_vault import CopiedVault
 from drkit.vault.copies.index import PIECE_BYTES
+from drkit.vault.local_state import record_path
 from drkit.vault.points.archive_reader import attribute_errors_to
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 
@@ -71,6 +73,7 @@ class RestoredFiles(Value):
 
     Attributes:
         problems: the entries that the file system refused or changed, with the reasons.
+        damaged: the first of them that are damaged in the vault.
         kept: the first entries that still differ from the backup, because they were not to be replaced.
         deleted: the first entries that were deleted, because the backup does not have them.
         excluded: the first entries that were not replaced, because a backup would leave them out.
@@ -79,10 +82,17 @@ class RestoredFiles(Value):
 
     files: int
     problems: list[str]
+    damaged: str = ""
     kept: str = ""
     deleted: str = ""
     excluded: str = ""
     unsaved: str = ""
+
+    def require_intact(self, source: SourceEntry, *, has_other_vault: bool) -> None:
+        """Raise ``VerificationFailed`` if files are damaged that another vault may have. That vault is then read."""
+        if self.damaged and has_other_vault:
+            with attribute_errors_to(source):
+                raise VerificationFailed(f"damaged in vault {source.vault}: {printable_name(self.damaged)}")
 
 
 class _UnpackedFiles(RestoredFiles):
@@ -282,7 +292,24 @@ def _run(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R], di
 
 def _run_once(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R], directory: Path = Path("/")) -> R:
     with open_repository(vault, source) as repository:
-        return run_here(repository, task, result, directory)
+        try:
+            return note_damage(repository, run_here(repository, task, result, directory))
+        except VerificationFailed:
+            damage_record(repository).write(value=True)
+            raise
+
+
+def damage_record(repository: BorgVault) -> StateFile[bool]:
+    """Return whether this machine has found damage in a volume's repository. The next backup then heals it."""
+    return StateFile(record_path(repository, "linked", "damage"), bool, default=False)
+
+
+def note_damage(repository: BorgVault, answer: R) -> R:
+    """Record it if an answer of the agent names damaged files, and return that answer."""
+    if isinstance(answer, RestoredFiles) and answer.damaged:
+        damage_record(repository).write(value=True)
+
+    return answer
 
 
 @contextmanager

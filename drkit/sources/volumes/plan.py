@@ -19,6 +19,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from drkit.cluster.workloads.claims import HETZNER_DRIVER, HOST_PATH_PREFIX
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref
+from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.interfaces.extraction import ExtractCall
 from drkit.sources.interfaces.restorer import Contents, Restorer
 from drkit.sources.objects.restore.steps import RestoreOwners
@@ -35,7 +36,7 @@ from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.storage_classes import check_storage
 from drkit.sources.volumes.survey import survey_volumes
-from drkit.sources.volumes.surviving_steps import CheckPodsHaveFiles, KeepData, ReuseVolume
+from drkit.sources.volumes.surviving_steps import CheckPodsHaveFiles, KeepData, RenewClaim, ReuseVolume
 from drkit.sources.volumes.survivors import USE_BACKUP_HINT, OldVolumes
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -44,7 +45,7 @@ from drkit.steps.request import FROM_BACKUP, RestoreRequest
 from drkit.target.gate.rebuild_steps import plan_early_release
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.base import Vault
-from drkit.vault.points.applications import fallback_of
+from drkit.vault.points.applications import fallback_of, is_among
 from drkit.vault.points.descriptor import SourceEntry
 
 _log = logging.getLogger(__name__)
@@ -97,6 +98,7 @@ class VolumeRestorer(Restorer):
         source = extraction.source
         with extraction.directory() as directory:
             restored = unpack_files(extraction.vault, source, extraction.paths or ["."], directory, extraction.task)
+            restored.require_intact(source, has_other_vault=extraction.has_other_vault)
 
         if torn := VolumeDetails.of(source).describe_torn_files():
             extraction.warn(f"{source.name} was {torn}")
@@ -119,6 +121,10 @@ def _plan_survivors(draft: PlanDraft, kept: Mapping[str, Collection[str]]) -> No
 
         if backup.is_unpinned and "@" not in claim.name:
             draft.add(RestorePhase.HANDOVER, CheckPodsHaveFiles(claim=claim, path=backup.path, node=found.node))
+        if found.lost_claim:
+            draft.pending.claims.append(claim)
+            draft.add(RestorePhase.DATA, RenewClaim(claim=claim, manifest=found.lost_claim))
+
         if found.old_volume:
             draft.pending.claims.append(claim)
             draft.add(RestorePhase.PAUSE, ReuseVolume(claim=claim, volume=found.old_volume))
@@ -183,7 +189,9 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old_volumes: 
     # A dump is not loaded over a volume that may have newer data.
     may_be_newer = survivor is not None and draft.request.volumes != FROM_BACKUP
     leave_out = () if may_be_newer else paths_left_to_dumps(draft, source)
-    if is_all_left_to_dumps(source, leave_out):
+    found = draft.survey.data_of(source.name)
+    must_be_cleared = bool(found.broken) and not found.lost_claim
+    if is_all_left_to_dumps(source, leave_out) and not must_be_cleared:
         return
 
     merge = MergeFiles(source=source.name, claim=target_claim, paths=draft.request.paths, leave_out=leave_out)
@@ -220,7 +228,8 @@ def _plan_host_path(draft: PlanDraft, source: SourceEntry, name: Ref) -> None:
     leave_out = paths_left_to_dumps(draft, source)
 
     # A new node needs at least the directory, with its owner.
-    if is_all_left_to_dumps(source, leave_out) and not draft.mode.is_rebuild:
+    must_be_cleared = bool(draft.survey.data_of(source.name).broken)
+    if is_all_left_to_dumps(source, leave_out) and not (draft.mode.is_rebuild or must_be_cleared):
         return
 
     path = VolumeDetails.of(source).path
@@ -251,7 +260,12 @@ def _warn_of_torn_files(draft: PlanDraft, source: SourceEntry) -> None:
 def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, step: MergeFiles) -> None:
     request = draft.request
     found = draft.survey.data_of(source.name)
-    draft.add(phase, step.replace(leave_out=(*step.leave_out, *found.inner_volumes)))
+
+    step = step.replace(leave_out=(*step.leave_out, *found.inner_volumes))
+    if found.lost_claim:
+        draft.add(phase, step, RenewClaim(claim=step.claim, manifest=found.lost_claim).id)
+    else:
+        draft.add(phase, step.replace(clear=_files_of_broken_servers(draft, source)))
 
     # An undo stops the workloads of a volume, unless it only adds missing files. But an application would go on using
     # a deleted SQLite database that it has open.
@@ -261,6 +275,17 @@ def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, step
         draft.pending.offline_sources.append(source.name)
     if request.volumes == FROM_BACKUP and draft.mode.is_rebuild:
         draft.overwrites.append(source.name)
+
+
+def _files_of_broken_servers(draft: PlanDraft, volume: SourceEntry) -> tuple[str, ...]:
+    broken = [name for name, found in draft.survey.data.items() if found.broken and name in draft.selected]
+
+    paths = []
+    for dump, files in VolumeDetails.of(volume).dumps.items():
+        if any(is_among(name, parts_of_dump(dump)) for name in broken):
+            paths += files
+
+    return tuple(paths)
 
 
 def _warn_of_empty_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:

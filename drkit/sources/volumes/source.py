@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Self, cast
 
 from pydantic import Field
 
@@ -24,10 +24,12 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.config.volume_section import VolumeHooks
 from drkit.sources.interfaces.linked_source import LinkedSource, Transfer, TransferCall
+from drkit.sources.volumes.agent.protocol import format_names
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, OpenedAccess, VolumeDirectory
 from drkit.sources.volumes.details import QUIET_HINT, TORN, VolumeDetails
 from drkit.sources.volumes.disk import count_files, measure_bytes, require_disk
+from drkit.sources.volumes.files import damage_record
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.vault.local_state import record_path
 from drkit.vault.points.archive_names import new_point_id, slug
@@ -46,6 +48,7 @@ class StoredVolume(Value):
     Attributes:
         listing: the digest by which the next backup recognizes the volume as unchanged; empty if it cannot.
         started: when the agent began to list the volume, in nanoseconds since 1970 on its node.
+        growth: if it is not 0, nothing was stored, because the volume has grown by so many bytes.
         added: the bytes that were new to the repository.
         unreadable: the files that are missing from the archive, with the reasons.
         left_out: the directories whose files no backup can have, with the reasons.
@@ -57,9 +60,11 @@ class StoredVolume(Value):
     listing: str
     files: int = Field(ge=0)
     bytes: int = Field(ge=0)
+    growth: int = 0
     started: int = 0
     added: int = 0
     sqlite: list[str] = []
+    closed_sqlite: list[str] = []
     was_quiet: bool = True
     copied_while_running: list[str] = []
     dumped_while_running: bool = False
@@ -156,6 +161,7 @@ class ClaimSource(LinkedSource):
                 _require_room(call, directory)
 
             stored = self._store(call, directory, previous, warn=warnings.append)
+            stored = _heal(call, directory, stored)
             directory.require_mounted()
 
         last_backup.write(LastBackup(stored=stored, place=place, disk=disk))
@@ -188,7 +194,13 @@ class ClaimSource(LinkedSource):
 
     def _read_until_quiet(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None) -> StoredVolume:
         """Return the last of up to ``_MAX_READS`` archives. ``drkit prune`` removes the earlier ones."""
-        reads = [self._read(call, agent, previous)]
+        first = self._read(call, agent, previous)
+        if first.growth:
+            # Holes take no room, so the disk is asked too.
+            call.reserve_space(lambda: min(first.growth, measure_bytes(agent.directory)))
+            first = self._read(call, agent, None)
+
+        reads = [first]
 
         while not reads[-1].was_quiet and len(reads) < _MAX_READS:
             _log.info("reading %s again: its files have changed meanwhile", self.name)
@@ -200,7 +212,7 @@ class ClaimSource(LinkedSource):
         previous_archive = None
         if previous is not None:
             previous_archive = previous.stored.model_dump(
-                include={"archive", "archive_id", "listing", "files", "bytes", "sqlite"}
+                include={"archive", "archive_id", "listing", "files", "bytes", "sqlite", "closed_sqlite"}
             )
 
         task = AgentTask(
@@ -233,6 +245,7 @@ class ClaimSource(LinkedSource):
             dumps={dump: list(paths) for dump, paths in self.dumps.items()},
             has_only_dumped=stored.has_only_dumped,
             sqlite=[printable_name(name) for name in stored.sqlite],
+            closed_sqlite=[printable_name(name) for name in stored.closed_sqlite],
             copied_while_running=[printable_name(name) for name in stored.copied_while_running],
             dumped_while_running=stored.dumped_while_running,
             unreadable={printable_name(name): printable_name(reason) for name, reason in stored.unreadable.items()},
@@ -249,10 +262,16 @@ class ClaimSource(LinkedSource):
 
 @dataclass(frozen=True)
 class OpenedVolume(ClaimSource):
-    """The directory that a restore has opened to write to it. It is read as it is, without looking for it again."""
+    """The directory that a restore has opened to write to it. It is read as it is, and without asking the API."""
 
     _: KW_ONLY
     directory: VolumeDirectory
+
+    @classmethod
+    def of(cls, claim: Ref, directory: VolumeDirectory, vaults: Sequence[str], exclude: Sequence[str] = ()) -> Self:
+        no_api = cast("KubeClient", None)  # OpenedAccess makes no request
+
+        return cls(claim, no_api, lambda _: directory.node, directory=directory, vaults=vaults, exclude=exclude)
 
     @property
     def access(self) -> ClaimAccess:
@@ -276,3 +295,27 @@ def _require_room(call: TransferCall, directory: VolumeDirectory) -> None:
             call.repository.archives()  # another machine, or an interrupted transfer, may have stored most of it
         except NoRepository:
             raise no_room from None
+
+
+class _Healing(Value):
+    healed: list[str]
+    damaged: list[str]
+
+
+def _heal(call: TransferCall, directory: VolumeDirectory, stored: StoredVolume) -> StoredVolume:
+    """Store the damaged files of a backup again, if a verification or a restore has found any in its repository."""
+    record = damage_record(call.repository)
+    if not record.read():
+        return stored
+
+    arguments = {"archive": stored.archive, "archive_id": stored.archive_id}
+    task = AgentTask(function="heal:heal", arguments=arguments, stall_seconds=call.config.stall_timeout)
+    healing = NodeAgent(directory=directory, repository=call.repository).run(task, _Healing)
+    record.write(bool(healing.damaged))
+
+    warnings = list(stored.warnings)
+    if healing.healed:
+        warnings.append(f"stored again what was damaged in the vault: {format_names(healing.healed)}")
+
+    damaged = dict.fromkeys(healing.damaged, "damaged in the vault, and changed since")
+    return stored.replace(warnings=warnings, unreadable={**stored.unreadable, **damaged})

@@ -19,8 +19,8 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.nodes import inventory
 from drkit.cluster.workloads.claims import VOLUMES, claim_key
-from drkit.common.errors import PrerequisiteRefused, RestoreFailed, TargetNotEmpty
-from drkit.common.text_format import printable_name
+from drkit.common.errors import PreflightFailed, PrerequisiteRefused, RestoreFailed, TargetNotEmpty
+from drkit.common.text_format import format_size, printable_name
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.interfaces.saved_state import OpeningStep, SavedState
@@ -28,12 +28,13 @@ from drkit.sources.volumes.agent.protocol import as_pattern
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.disk import has_entries, require_disk
-from drkit.sources.volumes.files import RestoredFiles, archive_arguments, open_repository, spellings
+from drkit.sources.volumes.disk import has_entries, measure_free_bytes, require_disk
+from drkit.sources.volumes.files import RestoredFiles, archive_arguments, note_damage, open_repository, spellings
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.sources.volumes.source import OpenedVolume
 from drkit.sources.volumes.storage_waits import awaiting_storage
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, Step, StepCall
+from drkit.steps.executor import unrecorded_call
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.policies import ExistingData
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
@@ -50,6 +51,8 @@ _log = logging.getLogger(__name__)
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 LOADING_ANNOTATION = "drkit.dev/loading"
 """On a claim: the volume was empty when the named restore began to fill it, so that restore may continue."""
+REPLACES_ANNOTATION = "drkit.dev/replaces"
+"""On a node: the name of the lost node that a repair has replaced with it."""
 _BIND_SECONDS = 600.0
 """Includes the time for the provisioner to start in a new cluster."""
 _BLOCKING_TAINT_EFFECTS = frozenset({"NoSchedule", "NoExecute"})
@@ -69,6 +72,8 @@ class _Conflicts(Value):
     """The agent's answer to which files a restore would replace."""
 
     names: str
+    needed_bytes: int
+    """The size of all files that it would extract."""
 
 
 class _ClaimStep(Step):
@@ -136,7 +141,7 @@ class _ClaimStep(Step):
         with open_repository(call.vault, source) as repository:
             is_new_node = bool(context.shared(TargetMachines).planned)
             agent = NodeAgent(directory=directory, repository=repository, writable=True, is_new_node=is_new_node)
-            return agent.run(task, result)
+            return note_damage(repository, agent.run(task, result))
 
     def warn_if_unpinned(self, call: StepCall, directory: VolumeDirectory) -> None:
         if directory.is_unpinned and len(inventory.list_nodes(admin_api(call))) > 1:
@@ -145,6 +150,8 @@ class _ClaimStep(Step):
 
     def report_problems(self, call: StepCall, restored: RestoredFiles) -> None:
         """Report the files that could not be restored exactly. The restore continues, and ends as a partial failure."""
+        restored.require_intact(call.source, has_other_vault=call.context.sources.has_fallback(self.source))
+
         for problem in restored.problems:
             retry = f"drkit extract --only {self.source} --path PATH --output DIRECTORY"
             call.partial(f"files of {self.source}", reason=printable_name(problem), retry=retry)
@@ -213,6 +220,8 @@ class MergeFiles(_ClaimStep, OpeningStep):
 
     paths: tuple[str, ...] = ()
     """The files and directories to restore, from the volume's root. Empty for all files."""
+    clear: tuple[str, ...] = ()
+    """Those of ``leave_out`` that are saved and emptied, because the database server that has them is broken."""
 
     @property
     def files(self) -> str:
@@ -228,12 +237,48 @@ class MergeFiles(_ClaimStep, OpeningStep):
             yield PlannedChange(f"restore {self.files} into volume {self.claim}")
 
     def _is_bound(self, context: RestoreContext) -> bool:
+        if context.survey.data_of(self.source).lost_claim:
+            return False
+
         claim = context.shared(LiveObjects).get(self.claim.namespace, claim_path(self.claim))
         return bool(fields.text(claim, "spec", "volumeName")) and not restorable.is_being_deleted(claim)
 
     def describe_overwrite(self, context: RestoreContext, place: str) -> PlannedChange:
         effect = "added files are deleted" if context.plan.deletes_added else "added files stay"
+        if self.clear:
+            effect += f"; all databases in it are removed, because {context.survey.data_of(self.source).broken}"
+
         return PlannedChange(f"overwrite {self.files} in {place}; {effect}", overwrites=self.source)
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Require room for the files, which are extracted beside those that they replace."""
+        for step in context.plan.steps_of(MergeFiles):
+            is_on_known_node = bool(context.survey.data_of(step.source).node)
+            if type(step) is cls and is_on_known_node and step.id not in context.started:
+                step.require_room(unrecorded_call(step, context))
+
+    def require_room(self, call: StepCall) -> None:
+        if call.context.survey.data_of(self.source).old_volume or not self.may_have_files(call):
+            return
+
+        with self.open_claim(call) as directory:
+            free_bytes = measure_free_bytes(directory)
+            if free_bytes is None or free_bytes >= call.source.size:
+                return
+            needed_bytes = self._compare(call, directory).needed_bytes
+
+        if needed_bytes > free_bytes:
+            raise PreflightFailed(
+                f"{self.source} needs {format_size(needed_bytes)} on {directory.node.name}, which has"
+                f" {format_size(free_bytes)} free; nothing was changed",
+                f"make room on that disk, or undo one directory at a time: drkit undo {self.source}:PATH",
+            )
+
+    def _compare(self, call: StepCall, directory: VolumeDirectory) -> _Conflicts:
+        paths = spellings(self.paths or ["."])
+
+        return self.run_agent(call, directory, "merge:find_conflicts", _Conflicts, paths=paths)
 
     def may_have_files(self, call: StepCall) -> bool:
         """Return whether it is worth calling ``open_claim``, which creates a place that is missing."""
@@ -244,8 +289,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
             return
 
         with self.open_claim(call) as directory:
-            paths = spellings(self.paths or ["."])
-            conflicts = self.run_agent(call, directory, "merge:find_conflicts", _Conflicts, paths=paths)
+            conflicts = self._compare(call, directory)
 
         if conflicts.names:
             refusal = call.context.shared(SavedState).refusal([self.source])
@@ -268,13 +312,15 @@ class MergeFiles(_ClaimStep, OpeningStep):
     def _as_source(self, call: StepCall, directory: VolumeDirectory) -> OpenedVolume:
         config = call.context.config
         vault = call.source.vault
-        return OpenedVolume(
+        # No pattern may keep a file of a broken server out of the save, because all of them are removed.
+        patterns = [] if self.clear else self._exclusions(call)
+        left_alone = [path for path in self.leave_out if path not in self.clear]
+
+        return OpenedVolume.of(
             self.claim,
-            admin_api(call),
-            node=lambda _: directory.node,
-            directory=directory,
+            directory,
             vaults=[vault] if vault in config.vaults else config.default_data_vaults,
-            exclude=[*self._exclusions(call), *map(as_pattern, self.leave_out)],
+            exclude=[*patterns, *map(as_pattern, left_alone)],
         )
 
     def _exclusions(self, call: StepCall) -> list[str]:
@@ -312,6 +358,10 @@ class MergeFiles(_ClaimStep, OpeningStep):
         is_same_directory = directory.is_mount or (details.node, details.path) == (directory.node.name, directory.path)
         saved_at = details.saved_at if is_same_directory else 0
 
+        if self.clear and self._is_partly_saved(call):
+            hint = f"to remove them for good: {call.context.request.command} --no-save"
+            raise RestoreFailed(f"{self.source} was not changed: not all files of its server could be saved", hint)
+
         return self.run_agent(
             call,
             directory,
@@ -319,6 +369,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
             RestoredFiles,
             paths=spellings(self.paths or ["."]),
             exclude=self._exclusions(call),
+            clear=list(self.clear),
             prefer=prefer,
             exact=call.context.plan.deletes_added and not self._is_partly_saved(call),
             saved_at=saved_at if saved.is_required else None,
@@ -403,7 +454,7 @@ def _annotation_patch(name: str, value: str | None) -> Object:
 
 
 def choose_node(nodes: list[Object], preferred: str) -> str:
-    """Return the preferred node if it exists, otherwise the first schedulable one.
+    """Return the preferred node if it exists, otherwise the one that has replaced it, or the first schedulable one.
 
     Raises:
         RestoreFailed: no node is schedulable.
@@ -411,6 +462,10 @@ def choose_node(nodes: list[Object], preferred: str) -> str:
     specs_by_name: dict[str, Any] = {str(node["metadata"]["name"]): node.get("spec") or {} for node in nodes}
     if preferred in specs_by_name:
         return preferred
+
+    for node in nodes:
+        if preferred and fields.text(node, "metadata", "annotations", REPLACES_ANNOTATION) == preferred:
+            return fields.name(node)
 
     for name, spec in sorted(specs_by_name.items()):
         is_tainted = any(taint.get("effect") in _BLOCKING_TAINT_EFFECTS for taint in spec.get("taints") or [])

@@ -1,4 +1,4 @@
-"""The steps with which an undo keeps what has survived the mistake. ``restore/undo/live_storage.py`` finds it."""
+"""The steps with which an undo keeps or replaces the storage that ``restore/undo/live_storage.py`` has found."""
 
 from __future__ import annotations
 
@@ -10,8 +10,16 @@ from contextlib import contextmanager
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, patch_if_exists
 from drkit.cluster.kube.resources import PODS
+from drkit.cluster.nodes import inventory
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
-from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, VOLUMES, host_path_volumes
+from drkit.cluster.workloads.claims import (
+    HOST_PATH_PREFIX,
+    VOLUMES,
+    affinity_hostnames,
+    host_path_volumes,
+    local_path,
+    node_names,
+)
 from drkit.cluster.workloads.cluster_pods import ClusterPods, describe_workload, is_on_node, workload_of
 from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.errors import RestoreFailed
@@ -20,14 +28,16 @@ from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.objects.restore.apply_object import RESERVE_FOR_CLAIM
 from drkit.sources.objects.restore.selection import NO_NAMESPACE
 from drkit.sources.volumes.claim_access import ClaimAccess
-from drkit.sources.volumes.steps import claim_path
+from drkit.sources.volumes.steps import choose_node, claim_path
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.target.admin_api import admin_api
+from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.gate.data_users import claims_of
 from drkit.target.live_objects import LiveObjects, wait_for_deletions
 
 _RELEASE_SECONDS = 600.0
+_BINDING_PREFIXES = ("pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner")
 _RETAIN = {"spec": {"persistentVolumeReclaimPolicy": "Retain"}}
 
 
@@ -126,6 +136,111 @@ class ReuseVolume(Step):
         for pod in filter(controller_identity, pods):
             api.delete(PODS.object_path(*fields.namespaced_name(pod)), uid=pod["metadata"]["uid"])
         raise NotReady
+
+
+class RenewClaim(Step):
+    """Gives a claim a new volume, because its old one is on a node that the cluster no longer has.
+
+    The files on that node are never deleted. A volume that nothing provisions keeps its path, on another node.
+    """
+
+    action = "renew-claim"
+    title = "give {claim} a new volume: its old one is on a node that the cluster no longer has"
+
+    claim: Ref
+    manifest: Object
+    """The claim as the undo has found it, in case a kill comes between its deletion and its creation."""
+
+    @property
+    def subject(self) -> str:
+        return str(self.claim)
+
+    def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:  # noqa: ARG002 - the plan has decided
+        yield PlannedChange(self.describe())
+
+    def run(self, call: StepCall) -> None:
+        api = admin_api(call)
+        old_path = f"{VOLUMES}/{self.manifest['spec']['volumeName']}"
+        old_volume = get_if_exists(api, old_path)
+        is_static = old_volume is not None and not restorable.provisioner(old_volume)
+
+        patch_if_exists(api, old_path, _RETAIN)
+        self._delete_old_claim(api)
+
+        if old_volume and is_static:
+            self._move_volume(call, old_volume)
+
+        if get_if_exists(api, claim_path(self.claim)) is None:
+            claim = _unbound(self.manifest, volume=self._moved_name if is_static else "")
+            api.apply(claim_path(self.claim), claim, dry_run=False)
+
+        api.delete(old_path)
+
+    @property
+    def _moved_name(self) -> str:
+        """A volume's node cannot change, so it moves under a new name."""
+        return f"{self.manifest['spec']['volumeName']}-{self.manifest['metadata']['uid'][:5]}"
+
+    def _delete_old_claim(self, api: KubeApi) -> None:
+        uid = self.manifest["metadata"]["uid"]
+
+        def check_deleted() -> None:
+            api.delete(claim_path(self.claim), uid=uid)
+            if fields.text(get_if_exists(api, claim_path(self.claim)), "metadata", "uid") == uid:
+                raise NotReady
+
+        hint = f"find what holds it: kubectl describe pvc -n {self.claim.namespace} {self.claim.name}"
+        subject = f"the deletion of the old claim {self.claim}"
+        wait_for(subject, check_deleted, seconds=_RELEASE_SECONDS, error=RestoreFailed, hint=hint)
+
+    def _move_volume(self, call: StepCall, old: Object) -> None:
+        api = admin_api(call)
+        path = f"{VOLUMES}/{self._moved_name}"
+        if get_if_exists(api, path):
+            return
+
+        nodes = inventory.list_nodes(api)
+        node_name = choose_node(nodes, next(iter(affinity_hostnames(old["spec"]))))
+        hostname = next(label for label, name in node_names(nodes).items() if name == node_name)
+
+        node = connect_target_node(node_name, call.context, api, call.context.stack)
+        if node and local_path(old):
+            node.pipe(["mkdir", "-m", "0777", "-p", "--", local_path(old)], (), size=0)
+
+        on_node = {"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": [hostname]}]}
+        spec = {
+            **old["spec"],
+            "claimRef": {"namespace": self.claim.namespace, "name": self.claim.name},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}},
+        }
+        metadata = {"name": self._moved_name, "labels": fields.labels(old)}
+        volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
+        api.apply(path, volume, dry_run=False)
+
+
+def claim_to_renew(claim: Object) -> Object:
+    """Return the part of a claim that ``RenewClaim`` needs."""
+    metadata = {key: value for key, value in claim["metadata"].items() if key != "managedFields"}
+
+    return {"metadata": metadata, "spec": claim["spec"]}
+
+
+def _unbound(claim: Object, *, volume: str) -> Object:
+    """Return a claim without what Kubernetes has added to bind it. It asks for ``volume``, or else for a new one."""
+    annotations = fields.strings(claim, "metadata", "annotations")
+    metadata = {
+        "namespace": fields.namespace(claim),
+        "name": fields.name(claim),
+        "labels": fields.labels(claim),
+        "annotations": {key: value for key, value in annotations.items() if not key.startswith(_BINDING_PREFIXES)},
+        "ownerReferences": fields.items(claim, "metadata", "ownerReferences"),
+    }
+
+    spec = {key: value for key, value in claim["spec"].items() if key != "volumeName"}
+    if volume:
+        spec["volumeName"] = volume
+
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
 
 
 class CheckPodsHaveFiles(Step):

@@ -11,7 +11,9 @@ from drkit.common.sandbox.scratch_space import find_scratch_directory, require_r
 from drkit.common.sqlite_sandbox import check_sqlite
 from drkit.common.text_format import printable_name
 from drkit.sources.interfaces.source_kind import VerifyCall
+from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.files import VolumeFile, list_volume_files, unpack_files
+from drkit.vault.borg_command import DAMAGE_HINT
 
 _MAX_BATCH_BYTES = 256 * 1024**2
 """Each extraction reads the archive's list of files, so small databases are extracted together."""
@@ -19,7 +21,12 @@ _DAMAGE_HINT = "run PRAGMA integrity_check on the live database; if it is damage
 
 
 def verify_databases(call: VerifyCall, paths: Sequence[str]) -> Iterator[Finding]:
-    """Yield an error for each database that is damaged. Raise ``PreflightFailed`` if this machine has no room."""
+    """Yield an error for each damaged database. One that was not in use, such as an old copy, gets only a warning.
+
+    Raises:
+        PreflightFailed: this machine has no room.
+    """
+    closed = VolumeDetails.of(call.entry).closed_sqlite
     files = [file for file in list_volume_files(call.vault, call.entry, paths) if not file.is_directory]
     scratch = find_scratch_directory(call.config.staging)
 
@@ -27,7 +34,9 @@ def verify_databases(call: VerifyCall, paths: Sequence[str]) -> Iterator[Finding
         require_room(scratch, sum(file.size for file in batch))
 
         with scratch_workspace(scratch) as directory:
-            unpack_files(call.vault, call.entry, [printable_name(file.name) for file in batch], directory, call.task)
+            names = [printable_name(file.name) for file in batch]
+            if damaged := unpack_files(call.vault, call.entry, names, directory, call.task).damaged:
+                raise VerificationFailed(f"damaged in the vault: {printable_name(damaged)}", DAMAGE_HINT)
 
             for file in batch:
                 try:
@@ -35,7 +44,10 @@ def verify_databases(call: VerifyCall, paths: Sequence[str]) -> Iterator[Finding
                         check_sqlite(directory / file.name)
                 except VerificationFailed as error:
                     message = printable_name(f"{file.name}: {error.message}")
-                    yield Finding(message=message, hint=_DAMAGE_HINT)
+                    if printable_name(file.name) in closed:
+                        call.reporter.warn(f"{call.entry.name}: {message}; no process had it open; {_DAMAGE_HINT}")
+                    else:
+                        yield Finding(message=message, hint=_DAMAGE_HINT)
 
 
 def _batches(files: Sequence[VolumeFile]) -> Iterator[list[VolumeFile]]:

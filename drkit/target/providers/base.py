@@ -192,6 +192,7 @@ class DesiredResources:
         alternatives: what to order if a machine's type is sold out, in the order of preference.
         replace: whether new machines take over the names of ``old_servers``, which are powered off and renamed but
             never deleted.
+        keeps_other_nodes: whether the machines replace only some nodes of a cluster, whose others keep their traffic.
         expires: when a rehearsal's resources expire (RFC 3339, UTC). Empty for a real restore.
         volumes: the provider's ids of the volumes that the cluster keeps using.
         old_resources: resources that identify the old cluster's project.
@@ -213,6 +214,7 @@ class DesiredResources:
     old_servers: tuple[OldMachine, ...] = ()
     _: KW_ONLY
     replace: bool = False
+    keeps_other_nodes: bool = False
     expires: str = ""
     volumes: tuple[int, ...] = ()
     old_resources: tuple[OldResource, ...] = ()

@@ -83,6 +83,7 @@ def plan_resources(
     section: str,
     replace: bool = False,
     replaced_nodes: Mapping[str, str] | None = None,
+    keeps_other_nodes: bool = False,
 ) -> DesiredResources:
     """Return the resources that a restore needs. The target's settings override those in the backup.
 
@@ -93,12 +94,15 @@ def plan_resources(
         section: the target's configuration key for messages, such as ``targets.new-cluster``.
         replace: whether the new machines take over the old machines' names.
         replaced_nodes: maps machines with new names to the old nodes that they replace.
+        keeps_other_nodes: whether the machines join the old cluster.
 
     Raises:
         ConfigurationError: a required setting is ambiguous, or missing from both the target and the backup.
     """
     planner = _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace)
     desired = planner.plan(keys)
+    if keeps_other_nodes:
+        return planner.beside_other_nodes(desired)
 
     # The firewall that an earlier restore has created lists every machine of that cluster. The new cluster gets a
     # separate one: a firewall has no room for two large clusters, and the old addresses would stay in it.
@@ -296,6 +300,35 @@ class _ResourcePlanner:
             replace=self._replace,
             volumes=tuple(volume["id"] for volume in self._recorded("volumes")),
             old_resources=tuple(self._old_resources()),
+        )
+
+    def beside_other_nodes(self, desired: DesiredResources) -> DesiredResources:
+        """Give each machine exactly the firewalls and the traffic of the node that it replaces, where that is known.
+
+        drkit's own firewall would keep the other nodes out, and a load balancer needs no stand-in for a lost target.
+        """
+        recorded = {self._new_names[machine.name]: machine for machine in self._machines if machine.old_server}
+        machines = [
+            replace(spec, firewalls=self._firewalls(recorded[spec.name])) if spec.name in recorded else spec
+            for spec in desired.servers
+        ]
+        machines = [spec if spec.public_ipv4 or spec.public_ipv6 else replace(spec, firewalls=()) for spec in machines]
+        used_firewalls = {name for spec in machines for name in spec.firewalls}
+
+        old_targets = {document["name"]: document.get("targets", ()) for document in self._recorded("load_balancers")}
+        balancers = []
+        for balancer in desired.balancers:
+            targets = balancer.targets
+            if balancer.name in old_targets:
+                targets = tuple(name for name, old in recorded.items() if old.was_among(old_targets[balancer.name]))
+            balancers.append(replace(balancer, targets=targets))
+
+        return replace(
+            desired,
+            servers=tuple(machines),
+            firewalls=tuple(firewall for firewall in desired.firewalls if firewall.name in used_firewalls),
+            balancers=tuple(balancers),
+            keeps_other_nodes=True,
         )
 
     def unprotected_machines(self) -> list[str]:

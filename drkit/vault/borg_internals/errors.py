@@ -56,6 +56,11 @@ def is_connection_error(error: BaseException) -> bool:
     return class_name(error).startswith("Connection")
 
 
+def is_damage(error: BaseException) -> bool:
+    """Return whether one object of the repository is damaged or missing, while others may be intact."""
+    return class_name(error) in {"IntegrityError", "DecompressionError", "ObjectNotFound"}
+
+
 def missing_file(error: BaseException) -> str:
     """Return the file of the repository that an error reports as missing, such as ``data/0/17``, or an empty string.
 

@@ -200,14 +200,14 @@ def _check_when_unlocked(security_class: Any, *, is_linked: bool) -> None:
         if not is_linked:
             _record_first_id(actual_id)
             _require_recorded_id(actual_id)  # another process may have been first
-        _skip_past_nonces(key.nonce_manager)
+        skip_past_nonces(key.nonce_manager)
 
     security_class.assert_secure = assert_secure
     if is_linked:
         security_class.assert_no_manifest_replay = lambda *_, **__: None
 
 
-def _skip_past_nonces(nonces: Any) -> None:
+def skip_past_nonces(nonces: Any) -> None:
     """Let the encryption counter follow the clock, so that none of its values is used twice.
 
     After the storage has replayed an old state, nothing else shows how far other machines have counted.

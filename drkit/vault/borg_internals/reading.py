@@ -19,6 +19,7 @@ from borg.locking import LockFailed
 from borg.logger import setup_logging
 from borg.repository import Repository
 
+from drkit.vault.borg_internals.guard import skip_past_nonces
 from drkit.vault.borg_internals.items import Item
 
 MANIFEST_ID = bytes(32)
@@ -50,6 +51,13 @@ def replace_ssh(connect: Callable[[], object]) -> None:
 def open_without_lock(url: str) -> Iterator[BorgRepository]:
     """Open the last commit of a repository. Borg takes the passphrase and the SSH command from the environment."""
     with connect(url, lock=False) as objects:
+        yield BorgRepository(objects)
+
+
+@contextmanager
+def open_for_writing(url: str, lock_wait: int) -> Iterator[BorgRepository]:
+    """Open a repository like ``open_without_lock``, but with a writer's lock."""
+    with connect(url, lock=True, exclusive=True, lock_wait=lock_wait) as objects:
         yield BorgRepository(objects)
 
 
@@ -106,6 +114,14 @@ class BorgRepository:
     def chunk_id(self, data: bytes) -> bytes:
         """Return the id that a chunk with this content has in this repository."""
         return cast("bytes", self._key.id_hash(data))
+
+    def store_chunk(self, data: bytes) -> None:
+        """Store a chunk, in the place of any object with its id. It needs ``open_for_writing`` and ``commit``."""
+        skip_past_nonces(self._key.nonce_manager)
+        self._objects.put(self.chunk_id(data), self._key.encrypt(data))
+
+    def commit(self) -> None:
+        self._objects.commit(compact=False)
 
 
 class BorgArchive:

@@ -312,6 +312,10 @@ class SourceArchives(Mapping[str, SourceEntry]):
         """Return the entries that may be read for a source, one for each of its vaults."""
         return list(self._usable[name])
 
+    def has_fallback(self, name: str) -> bool:
+        """Return whether a source has a less preferred archive than the one in use."""
+        return self._in_use[name] in self._usable[name][:-1]
+
     def is_usable(self, entry: SourceEntry) -> bool:
         """Return whether the entry's archive may be read. Raise ``KeyError`` for an unknown source."""
         return entry in self._usable[entry.name]

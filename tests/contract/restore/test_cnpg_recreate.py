@@ -54,8 +54,8 @@ class KillableApi(HttpApi):
         options = {"dry_run": dry_run, "take_over": take_over}
         return self._counted(lambda: super(KillableApi, self).apply(path, obj, manager=manager, **options))
 
-    def patch(self, path: str, patch: Object) -> Object:
-        return self._counted(lambda: super(KillableApi, self).patch(path, patch))
+    def patch(self, path: str, patch: Object, *, dry_run: bool = False) -> Object:
+        return self._counted(lambda: super(KillableApi, self).patch(path, patch, dry_run=dry_run))
 
     def delete(self, path: str, *, uid: str = "", grace: int | None = None) -> bool:
         return self._counted(lambda: super(KillableApi, self).delete(path, uid=uid, grace=grace))

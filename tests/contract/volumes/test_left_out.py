@@ -119,7 +119,7 @@ def test_new_volume_that_does_not_fit_is_refused_before_it_fills_the_vault(site:
 
     with mounted(disk, "-t", "tmpfs", "-o", "size=32m", "none"):
         site.configure({"url": str(disk / "vault")})
-        with pytest.raises(BackupFailed, match=r"it is new and has 4\d.* but vault cluster has room for"):
+        with pytest.raises(BackupFailed, match=r"it has 4\d.* of new data, but vault cluster has room for"):
             site.back_up()
         assert not (disk / "vault-volumes").exists()
 

@@ -7,9 +7,11 @@ Only the test pods of an isolation, and pods that ask for it, get a real sandbox
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
+import time
 from datetime import UTC, datetime
 from ipaddress import ip_network
 from pathlib import Path
@@ -30,6 +32,13 @@ PROCESS_ANNOTATION = "drkit.dev/test-process"
 SANDBOX_ANNOTATION = "drkit.dev/test-sandbox"
 """A command that runs in the pod's own cgroup and network, until the pod is deleted."""
 
+PROVISIONER_LABEL = "drkit.dev/test-provisions=true"
+"""An agent with this label provisions its own volumes. The cluster must have the ``PROVISIONER_ROLE``."""
+PROVISIONER_ROLE = (
+    "k3s kubectl create clusterrole provisioner --verb=get,list,create --resource=pvc,pv,storageclasses;"
+    " k3s kubectl create clusterrolebinding provisioner --clusterrole=provisioner --group=system:nodes"
+)
+_CONTAINERS = Path("/var/log/containers.jsonl")
 _PROBE_LABEL = "drkit.dev/isolation-test"
 _HOSTNAME_LABEL = "kubernetes.io/hostname"
 _PROVISIONER = "rancher.io/local-path"
@@ -61,6 +70,8 @@ class HollowKubelet:
 
         if self._admin is not None:
             _provision_volumes(self._admin, self._node.name)
+        elif PROVISIONER_LABEL in self._settings.node_label:
+            _provision_volumes(self._kube, self._node.name)
 
         pods = self._get(f"/api/v1/pods?fieldSelector=spec.nodeName={self._node.name}")["items"]
         for pod in pods:
@@ -104,6 +115,7 @@ class HollowKubelet:
         elif pod["status"]["phase"] == "Pending":
             self._mount_volumes(pod)
             _start_process(pod)
+            _record_containers(pod)
             self._kube.patch(f"{path}/status", {"status": _status_after_start(pod) | self._ensure_sandbox(pod)})
 
     def _ensure_sandbox(self, pod: Object) -> Object:
@@ -184,7 +196,7 @@ class HollowKubelet:
 
 
 def _provision_volumes(admin: NodeApiClient, node: str) -> None:
-    """Create a directory and a volume for each claim that was scheduled to this node. Only a server can do that."""
+    """Create a directory and a volume for each claim that was scheduled to this node."""
     for claim in admin.list("/api/v1/persistentvolumeclaims"):
         metadata = claim["metadata"]
         selected_node = metadata.get("annotations", {}).get("volume.kubernetes.io/selected-node")
@@ -219,6 +231,27 @@ def _start_process(pod: Object) -> None:
         subprocess.Popen(["sh", "-c", command])
 
 
+def _record_containers(pod: Object) -> None:
+    """Keep what ``crictl ps --all --output json`` would list of a pod (k8s.io/cri-api, message ``Container``)."""
+    metadata = pod["metadata"]
+    labels = {f"io.kubernetes.pod.{key}": metadata[key] for key in ("namespace", "name", "uid")}
+
+    with _CONTAINERS.open("a") as file:
+        for container in pod["spec"]["containers"]:
+            listed = {
+                "metadata": {"name": container["name"]},
+                "image": {"userSpecifiedImage": container["image"]},
+                "createdAt": str(time.time_ns()),
+                "labels": labels,
+            }
+            file.write(f"{json.dumps(listed)}\n")
+
+
+def _list_containers() -> None:
+    lines = _CONTAINERS.read_text().splitlines() if _CONTAINERS.exists() else []
+    json.dump({"containers": [json.loads(line) for line in lines]}, sys.stdout)
+
+
 def _status_after_start(pod: Object) -> Object:
     if pod["spec"]["restartPolicy"] != "Always":
         return {"phase": "Failed", "message": "a hollow node runs no containers"}
@@ -249,6 +282,9 @@ def _now() -> str:
 if __name__ == "__main__":
     if sys.argv[1] == "kubectl":
         kubectl.exec_kubectl(sys.argv[2:])
+    if sys.argv[1:] == ["crictl", "ps", "--all", "--output", "json"]:
+        _list_containers()
+        sys.exit(0)
 
     agent.start_agent = HollowKubelet  # type: ignore[assignment]  # its caller uses only refresh()
     sys.exit(k3s_command.main())

@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
@@ -46,6 +47,21 @@ _MAX_SINGLE_GETS: Final = 8
 _COMPLETED_BY_CONTROLLERS: Final = frozenset({"Pod", "PersistentVolume", "PersistentVolumeClaim"})
 """Core kinds to which controllers add fields that must stay, such as a pod's node or a claim's volume."""
 _CLAIM_BINDING_FIELDS: Final = ("volumeName", "storageClassName", "dataSource", "dataSourceRef")
+_MUTABLE_IN_STATEFUL_SET: Final = tuple(
+    f"spec.{name}"
+    for name in (
+        "replicas",
+        "ordinals",
+        "template",
+        "updateStrategy",
+        "persistentVolumeClaimRetentionPolicy",
+        "minReadySeconds",
+    )
+)
+"""From ``ValidateStatefulSetUpdate`` in Kubernetes."""
+_SPEC_FIELD: Final = re.compile(r"spec\.(?P<key>\w+)")
+_NO_PERMISSION: Final = re.compile(r"cannot \w+ resource|attempting to grant RBAC")
+"""The account that previews an undo may be another one than the account that carries it out."""
 _INTERIM_JOB_CONDITIONS: Final = {"Complete": "SuccessCriteriaMet", "Failed": "FailureTarget"}
 """For each final condition of a Job, the one that must precede it."""
 
@@ -191,9 +207,12 @@ class ObjectApplier:
         return self._replace(entry, desired, current, error)
 
     def _replace(self, entry: ObjectEntry, desired: Object, live: Object, error: KubeRefused) -> ApplyResult:
-        changed_fields = api_errors.changed_immutable_fields(error, entry.kind, strip_generated_fields(live), desired)
+        changed_fields = find_immutable_fields(error, entry, desired, live)
         changed = ", ".join(changed_fields)
         if not api_errors.may_replace(entry.kind):
+            if self.exact:
+                self._revert_other_fields(entry, with_live_values(desired, live, changed_fields), live)
+
             raise ApplyRejected(
                 f"the existing object differs in immutable fields: {changed}; delete it if it is not needed",
                 transient=False,
@@ -212,6 +231,11 @@ class ObjectApplier:
 
         self._write(entry.path, desired)
         return ApplyResult(ApplyAction.REPLACED, changed)
+
+    def _revert_other_fields(self, entry: ObjectEntry, desired: Object, live: Object) -> None:
+        with suppress(KubeRefused):  # the object is reported in any case
+            self.api.patch(entry.path, _reverting_patch(entry.kind, desired, live))
+            self._write(entry.path, desired)
 
     def _restore_finished_job(self, entry: ObjectEntry, desired: Object, live: Object | None) -> ApplyResult:
         """Keep the Job suspended until it has its final status, so that it never runs."""
@@ -351,9 +375,14 @@ def with_fixed_fields(entry: ObjectEntry, desired: Object, live: Object) -> Obje
 
     if restorable.is_claim(desired) and live_spec.get("volumeName"):
         binding = {key: live_spec.get(key) for key in _CLAIM_BINDING_FIELDS}
+        binding["resources"] = live_spec.get("resources")  # a claim cannot shrink, and an undo has no reason to grow it
         merged = fields.mapping(desired, "spec") | binding
         spec = {key: value for key, value in merged.items() if value is not None}
         return {**desired, "spec": spec}
+
+    if group_kind == ("apps", "StatefulSet") and _claim_names(desired) == _claim_names(live) != []:
+        # The user has recreated it to enlarge its claims. The templates cannot change, and the claims exist.
+        return {**desired, "spec": {**desired["spec"], "volumeClaimTemplates": _claim_templates(entry, live)}}
 
     if group_kind == ("", "Service") and _has_address(desired) and _has_address(live):
         # A Service that was recreated has another address, which cannot change.
@@ -361,6 +390,54 @@ def with_fixed_fields(entry: ObjectEntry, desired: Object, live: Object) -> Obje
         return {**desired, "spec": {**desired["spec"], **addresses}}
 
     return desired
+
+
+def _claim_names(stateful_set: Object) -> list[str]:
+    return [fields.name(template) for template in fields.items(stateful_set, "spec", "volumeClaimTemplates")]
+
+
+def _claim_templates(entry: ObjectEntry, live: Object) -> list[Object]:
+    return fields.items(desired_state(entry.kind, live), "spec", "volumeClaimTemplates")
+
+
+def with_live_values(desired: Object, live: Object, paths: Iterable[str]) -> Object:
+    """Return ``desired`` with the live value of each field of its spec that has one of these paths in it."""
+    keys = {match["key"] for path in paths if (match := _SPEC_FIELD.match(path))}
+    if not keys:
+        return desired
+
+    spec = {key: value for key, value in fields.mapping(desired, "spec").items() if key not in keys}
+    spec |= {key: value for key, value in fields.mapping(live, "spec").items() if key in keys}
+    return {**desired, "spec": spec}
+
+
+def try_change(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object | None) -> KubeRefused | None:
+    """Have the API server try the revert or the creation of an object, and return its refusal. Nothing is changed."""
+    try:
+        if live is None or keeps_added_fields(entry.kind):
+            api.apply(entry.path, desired, dry_run=True)
+        else:
+            api.patch(entry.path, _reverting_patch(entry.kind, desired, live), dry_run=True)
+    except KubeRefused as error:
+        has_way_around = (
+            api_errors.is_apply_limitation(error)
+            or without_refused_fields(desired, error) != desired
+            or (api_errors.is_immutable_error(error) and api_errors.may_replace(entry.kind))
+        )
+        says_nothing = api_errors.is_transient(error) or _NO_PERMISSION.search(error.server_message)
+        return None if has_way_around or says_nothing else error
+
+    return None
+
+
+def find_immutable_fields(error: KubeRefused, entry: ObjectEntry, desired: Object, live: Object) -> tuple[str, ...]:
+    """Return the paths of the fields that a refused request would have changed, and that cannot change."""
+    paths = api_errors.changed_immutable_fields(error, entry.kind, strip_generated_fields(live), desired)
+    if entry.kind.kind != "StatefulSet":
+        return paths
+
+    # The refusal names only "spec".
+    return tuple(path for path in paths if not path.startswith(_MUTABLE_IN_STATEFUL_SET))
 
 
 def _has_address(service: Object) -> bool:

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from drkit.cluster.kube import fields, object_diff, restorable
+from drkit.cluster.kube import api_errors, fields, object_diff, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.cluster.kube.object_diff import FieldChange
 from drkit.cluster.kube.resources import CLUSTERS, POOLERS
+from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS
 from drkit.cluster.workloads.helm_charts import HELM_CHARTS
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_truncated
@@ -22,7 +23,13 @@ from drkit.common.values import Ref
 from drkit.sources.interfaces.saved_state import SavedState
 from drkit.sources.objects.restore import readiness
 from drkit.sources.objects.restore.apply import Transform
-from drkit.sources.objects.restore.apply_object import keeps_added_fields, with_fixed_fields
+from drkit.sources.objects.restore.apply_object import (
+    find_immutable_fields,
+    keeps_added_fields,
+    try_change,
+    with_fixed_fields,
+    with_live_values,
+)
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, entire_namespaces, read_objects
 from drkit.sources.objects.restore.cluster_managed import managed_reason
 from drkit.sources.objects.restore.cnpg_objects import APPLIED_AFTER_LOAD
@@ -142,6 +149,8 @@ def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
             remark = ", WITHOUT its data" if _stays_empty(desired, context.plan.pending) else ""
             _source, _namespace, kind_and_name = entry.selector.split("/", maxsplit=2)
             yield PlannedChange(f"create {entry}{remark}", creates=Ref(entry.namespace, kind_and_name))
+            if entry.kind.kind in WORKLOAD_KINDS and cluster.has_namespace(entry.namespace):
+                yield from _forecast_refusal(context, entry, desired, None)
         else:
             _refuse_deletion_of_volumes(entry, desired, live)
             description = f"revert {entry}: {join_truncated(paths, _MAX_LISTED_FIELDS)}"
@@ -149,6 +158,39 @@ def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
 
             for warning in describe_lone_passwords(context, desired, live):
                 yield PlannedChange(warning, is_warning=True)
+            yield from _forecast_refusal(context, entry, with_fixed_fields(entry, desired, live), live)
+
+
+def _forecast_refusal(
+    context: RestoreContext, entry: ObjectEntry, desired: Object, live: Object | None
+) -> Iterator[PlannedChange]:
+    """Yield a warning for what the API server will refuse of an object.
+
+    Raises:
+        PreflightFailed: it refuses a workload, which would then run as it is now on the restored data.
+    """
+    api = context.shared(LiveObjects).api
+    if context.policies.fills_new_cluster:  # its objects are adapted first, and it has no data to lose
+        return
+
+    refusal = try_change(api, entry, desired, live)
+    if refusal and live and api_errors.is_immutable_error(refusal):
+        paths = find_immutable_fields(refusal, entry, desired, live)
+        refusal = try_change(api, entry, with_live_values(desired, live, paths), live)
+        if refusal is None:
+            yield PlannedChange(f"{entry} keeps what cannot change: {', '.join(paths)}", is_warning=True)
+
+    if refusal is None:
+        return
+
+    message = f"the API server refuses {entry}: {refusal.reason}"
+    if live and entry.kind.kind in WORKLOAD_KINDS and context.plan.pending.offline_sources:
+        raise PreflightFailed(
+            f"{message}; it would run as it is now on the restored data, so nothing was changed",
+            "remove the cause, or delete that workload: the undo then creates it",
+        )
+
+    yield PlannedChange(message, is_warning=True)
 
 
 def _refuse_managed(context: RestoreContext, entry: ObjectEntry, reason: str) -> PlannedChange:

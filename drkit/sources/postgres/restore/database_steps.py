@@ -35,7 +35,7 @@ from drkit.common.redaction import mask
 from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget, source_matches, source_names
 from drkit.sources.commands.connected_clients import find_client_addresses
-from drkit.sources.commands.workload_start import exists_before_undo
+from drkit.sources.commands.workload_start import find_obstacle, starts_empty
 from drkit.sources.objects.restore.cnpg_objects import recreated_clusters
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
@@ -70,7 +70,6 @@ from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.gate.keeper import is_server_held
 from drkit.target.live_objects import AlsoDeleted, LiveObjects
 
 _log = logging.getLogger(__name__)
@@ -298,6 +297,17 @@ class LoadDatabase(DatabaseStep):
         for warning in live_clients.forecast_left_behind(current_server(database.destination)):
             yield PlannedChange(warning, is_warning=True)
 
+    def reason_not_to_dump(self, context: RestoreContext) -> str:
+        destination = self._find_live_destination(context)
+
+        return find_obstacle(destination.find_primary) if isinstance(destination, PodDestination) else ""
+
+    def databases_not_loaded(self, context: RestoreContext) -> set[str]:
+        recorded = DumpDetails.of(context.sources[self.source]).pod_server
+        loaded = {load.database for load in planned_loads(context.plan, self.cluster)}
+
+        return set(recorded.databases if recorded else ()) - loaded - {"postgres"}
+
     def _source_of_new_name(self, context: RestoreContext) -> str:
         """Return the source of the database that ``--as`` names, if backups include it."""
         backed_up = {source.name for point in context.catalog.points for source in point.sources}
@@ -356,9 +366,7 @@ class LoadDatabase(DatabaseStep):
 
         live = context.shared(LiveObjects)
         if recorded := DumpDetails.of(context.sources[self.source]).pod_server:
-            # A workload that waits at the gate is new, or an interrupted undo has saved its data already.
-            exists = exists_before_undo(context, self.cluster)
-            if not exists or is_server_held(live.api, self.cluster, self.source):
+            if starts_empty(context, self.cluster, self.source):
                 return None
             return _pod_destination(context, live.api, self.cluster, recorded, self.database)
 

@@ -26,11 +26,13 @@ from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, Total, form
 from drkit.sources.volumes.agent.repository import VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, TIMESTAMP_NANOSECONDS, Listing, Walk, is_below, status_of
 from drkit.sources.volumes.agent.sqlite_backup import SqliteBackup, logs_of
-from drkit.sources.volumes.agent.sqlite_files import find_databases
+from drkit.sources.volumes.agent.sqlite_files import find_closed, find_databases
 from drkit.vault.borg_internals.creating import BorgCreate
 
 _MAX_DATABASES = 1000
 """The descriptor names each copy. Further databases are treated like any other file."""
+_UNANNOUNCED_BYTES = 256 * 1024**2
+"""If a volume has grown by more, drkit first checks the room in the vault."""
 _MAX_REPORTED = 20
 _MAX_REASON_CHARACTERS = 200
 _ERROR_STATUS = "E"
@@ -51,6 +53,7 @@ class PreviousBackup(TypedDict):
     files: int
     bytes: int
     sqlite: list[str]
+    closed_sqlite: list[str]
 
 
 class _NewArchive(NamedTuple):
@@ -98,6 +101,11 @@ def back_up(
                         "warnings": [],
                     }
 
+        # A failed upload keeps its checkpoints, and would leave no room for any other backup.
+        growth = before.bytes - previous["bytes"] if previous else 0
+        if previous and growth > _UNANNOUNCED_BYTES:
+            return {**previous, "growth": growth, "warnings": []}
+
         databases = find_databases(before, exclude, Path(cache))
         sqlite = SqliteBackup(databases[:_MAX_DATABASES], Path(cache), controller)
         with sqlite.snapshots_first():
@@ -138,6 +146,7 @@ def back_up(
         "left_out": _left_out(after),
         "unreadable": dict(unreadable[:_MAX_REPORTED]),
         "sqlite": sorted(sqlite.copied | (sqlite.without_logs - all_changes.with_new_content)),
+        "closed_sqlite": find_closed(databases[:_MAX_DATABASES]),
         "was_quiet": not (torn or has_late_rows),
         "copied_while_running": sorted(torn)[:_MAX_REPORTED],
         "has_only_dumped": has_only_dumped,

@@ -2,6 +2,7 @@
 
 Each entry is compared with its item right after it is written, so a file counts as restored only if the file system
 returns it. An entry that the file system refuses costs only itself, unless the error would affect all files.
+So does a file with a damaged chunk.
 
 An interrupted extraction keeps no state. The next one removes what does not belong to its archive, skips the files that
 are complete, and continues a large file after its last intact chunk.
@@ -22,7 +23,7 @@ from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, is_below, status_of
-from drkit.vault.borg_internals.errors import missing_file
+from drkit.vault.borg_internals.errors import is_damage, missing_file
 from drkit.vault.borg_internals.items import (
     Chunks,
     Item,
@@ -52,7 +53,7 @@ def load(repository: VolumeRepository, *, archive: str, archive_id: str, leave_o
         )
         extraction.run()
 
-    return {"files": extraction.files, "problems": extraction.describe_problems()}
+    return extraction.summarize()
 
 
 def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str, leave_out: Sequence[str]) -> Fields:
@@ -87,7 +88,7 @@ def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths
         extraction.run()
 
     found_paths = list(set(paths) - missing_paths)
-    return {"files": extraction.files, "problems": extraction.describe_problems(), "found": found_paths}
+    return {**extraction.summarize(), "found": found_paths}
 
 
 def _make_private(item: Item) -> None:
@@ -101,6 +102,10 @@ def _make_private(item: Item) -> None:
         item.mode = stat.S_IFMT(item.mode) | permissions
 
 
+class _DamagedFile(Exception):
+    """A chunk of the file that is being extracted is damaged or missing."""
+
+
 class VolumeExtraction:
     """Makes the working directory equal to the selected items of an archive.
 
@@ -110,12 +115,14 @@ class VolumeExtraction:
     Attributes:
         files: the number of entries other than directories that were restored.
         refused: why the file system did not create an entry, by name.
+        damaged: those of them that have a damaged or missing chunk.
         inexact: the entries whose owner, mode, time or attributes it did not keep.
     """
 
     def __init__(self, archive: VolumeArchive, select: Callable[[Item], bool] = lambda _: True) -> None:
         self.files = 0
         self.refused: dict[str, str] = {}
+        self.damaged: list[str] = []
         self.inexact: list[str] = []
 
         self._archive = archive
@@ -232,25 +239,45 @@ class VolumeExtraction:
             self._archive.borg.restore_metadata(item, file.fileno())
 
     def _download(self, ids: list[bytes]) -> Iterator[bytes]:
-        """Yield the chunks of a file. Their ids are not checked here, because reading the file back does that."""
+        """Yield the chunks of a file. Their ids are not checked here, because reading the file back does that.
+
+        Raises:
+            _DamagedFile: only after the last chunk, because Borg keeps a requested chunk in memory until it is read.
+        """
         borg = self._repository.borg
         decrypted_id = b""
         data = b""
+        is_damaged = False
 
-        for chunk_id, encrypted in zip(ids, borg.read_encrypted(ids, is_preloaded=True), strict=True):
-            if chunk_id != decrypted_id:  # a hole consists of equal chunks, and is decrypted only once
-                decrypted_id = chunk_id
-                data = borg.decrypt(encrypted, expected_id=None)
+        for chunk_id in ids:
+            self._unread_ids.clear()
+            try:
+                (encrypted,) = borg.read_encrypted([chunk_id], is_preloaded=True)
+                if chunk_id != decrypted_id:  # a hole consists of equal chunks, and is decrypted only once
+                    data = borg.decrypt(encrypted, expected_id=None)
+                    decrypted_id = chunk_id
+            except Exception as error:
+                if not is_damage(error):
+                    raise
+                is_damaged = True
 
             self._done_bytes += len(data)
-            self._unread_ids.clear()
-            yield data
+            if not is_damaged:
+                yield data
+
+        if is_damaged:
+            raise _DamagedFile
 
     def _create(self, item: Item, *, with_metadata: bool) -> bool:
         """Extract an item, and return whether the file system has accepted it."""
         self._unread_ids = [chunk.id for chunk in chunks_of(item)]
         try:
             self._archive.borg.extract(item, with_metadata=with_metadata)
+        except _DamagedFile:
+            remove(item.path)
+            self.damaged.append(item.path)
+            self.refused[item.path] = "damaged in the vault"
+            return False
         except OSError as error:
             if missing_file(error):
                 raise
@@ -259,8 +286,9 @@ class VolumeExtraction:
                 raise TaskFailed("SourceFailed", message) from error
 
             self.refused[item.path] = str(error.strerror)
-            for _ in self._download(list(self._unread_ids)):
-                pass  # Borg would keep the requested chunks in memory
+            with suppress(_DamagedFile):
+                for _ in self._download(list(self._unread_ids)):
+                    pass  # Borg would keep the requested chunks in memory
             return False
 
         return True
@@ -292,6 +320,10 @@ class VolumeExtraction:
 
         names = format_names(list(self._differing))
         raise TaskFailed("SourceFailed", f"restored files differ from the backup: {names}", "check what writes to them")
+
+    def summarize(self) -> Fields:
+        """Return the fields of ``RestoredFiles``."""
+        return {"files": self.files, "problems": self.describe_problems(), "damaged": format_names(self.damaged)}
 
     def describe_problems(self) -> list[str]:
         """Return a line for each reason why entries are not as in the backup."""

@@ -17,16 +17,17 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from os.path import basename
+from pathlib import Path
 from typing import NamedTuple
 
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, as_pattern, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import Walk, is_below, list_inner_mounts, read_head, status_of
+from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, is_below, list_inner_mounts, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
 from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
-from drkit.vault.borg_internals.items import Chunks, Item
+from drkit.vault.borg_internals.items import Chunks, Item, is_hard_link
 
 _SQLITE_HEADERS = (DATABASE_HEADER, *WAL_HEADERS, JOURNAL_HEADER)
 
@@ -37,6 +38,7 @@ class Sides:
 
     Attributes:
         backup: the ``st_mode`` of each entry in the backup, in the archive's order.
+        sizes: the bytes that each of them needs on a disk. Equal chunks count once, because they may be holes.
         volume: the status of each entry in the volume.
         equal: the paths that need no restore.
         directories: those of the backup that exist with another owner, mode or attributes.
@@ -44,6 +46,7 @@ class Sides:
     """
 
     backup: dict[str, int] = field(default_factory=dict)
+    sizes: dict[str, int] = field(default_factory=dict)
     volume: dict[str, os.stat_result] = field(default_factory=dict)
     equal: set[str] = field(default_factory=set)
     directories: list[Item] = field(default_factory=list)
@@ -69,6 +72,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     paths: Sequence[str],
     exclude: Sequence[str],
     leave_out: Sequence[str],
+    clear: Sequence[str],
     prefer: str,
     exact: bool,
     saved_at: int | None,
@@ -78,6 +82,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     Args:
         exclude: the patterns of what the backup or the save has left out. It is not deleted.
         leave_out: the files and directories that are neither restored nor deleted.
+        clear: those of ``leave_out`` that are emptied all the same.
         prefer: the side that wins if files differ: ``backup`` or ``existing``. If it is empty, they are refused.
         exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
         saved_at: when the save of the volume began, in nanoseconds since 1970. What that save does not have is neither
@@ -87,8 +92,8 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         stored = opened.archive(archive, archive_id)
         mounts = list_inner_mounts()
         problems = _describe_covered(stored, paths, leave_out, mounts)
+        cleared = _list_cleared(clear, others=[*mounts, *set(leave_out).difference(clear)])
         leave_out = [*leave_out, *mounts]
-
         walk = Walk(repository.controller, [*exclude, *map(as_pattern, leave_out)])
         sides = _read_sides(stored, paths, leave_out, walk, compares_content=True)
 
@@ -105,20 +110,26 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         kept = sides.volume.keys() - sides.equal - {*writes, *removals}
 
         def find_unsaved() -> str:
-            return "" if saved_at is None else format_names(_changed_since(saved_at, writes, removals, walk))
+            if saved_at is None:
+                return ""
+
+            changed = _changed_since(saved_at, writes, removals, walk)
+            return format_names(changed + _changed_since(saved_at, [], cleared, Walk(repository.controller)))
 
         files = 0
+        damaged = []
         unsaved = find_unsaved()
         was_interrupted = status_of(STAGING) is not None
-        if not unsaved and (writes or removals or was_interrupted):
+        if not unsaved and (writes or removals or cleared or was_interrupted):
             with open_staging():
                 extraction = fill_staging(stored, writes)
                 staged = [name for name in writes if name not in extraction.refused]
 
                 unsaved = find_unsaved()  # the extraction may have taken hours
                 if not unsaved:
-                    publish_staged(staged, removals, logs=sides.logs)
+                    publish_staged(staged, [*removals, *cleared], logs=sides.logs)
             files = extraction.files
+            damaged = extraction.damaged
             problems += extraction.describe_problems()
 
         if unsaved:
@@ -132,6 +143,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     return {
         "files": files,
         "problems": problems,
+        "damaged": format_names(damaged),
         "kept": format_names(sorted(kept)),
         "deleted": format_names(added),
         "excluded": format_names(excluded),
@@ -152,7 +164,10 @@ def find_conflicts(
         sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk, compares_content=False)
 
     writes, stale_logs = select_changes(sides, prefer="backup")
-    return {"names": format_names([name for name in (*writes, *stale_logs) if name in sides.volume])}
+    return {
+        "names": format_names([name for name in (*writes, *stale_logs) if name in sides.volume]),
+        "needed_bytes": sum(sides.sizes.get(name, 0) for name in writes),
+    }
 
 
 # Comparing both sides
@@ -211,6 +226,7 @@ def _read_sides(
 
 def _add_item(sides: Sides, archive: VolumeArchive, item: Item, chunks: Chunks, *, compares_content: bool) -> None:
     sides.backup[item.path] = item.mode
+    sides.sizes[item.path] = 0 if is_hard_link(item) else sum({chunk.id: chunk.size for chunk in chunks}.values())
     status = status_of(item.path)
     if status is None:
         return
@@ -264,6 +280,25 @@ def _without_log_suffix(name: str) -> str:
 
 
 # Deciding what to change
+
+
+def _list_cleared(paths: Sequence[str], *, others: Sequence[str]) -> list[str]:
+    """Return the entries whose removal empties the paths. A directory itself stays, because a pod may mount it."""
+    _refuse_any(
+        [name for name in others if is_below(name, paths)],
+        "another file system or volume is among the files of the database",
+        "unmount it, then restore again",
+    )
+
+    entries = []
+    for path in paths:
+        status = status_of(path)
+        if status and stat.S_ISDIR(status.st_mode):
+            entries += [str(entry) for entry in Path(path).iterdir() if str(entry) not in NEVER_BACKED_UP]
+        elif status:
+            entries.append(path)
+
+    return sorted({name for name in entries if set(entries).isdisjoint(parents(name))})
 
 
 def _renew_databases_with_foreign_logs(sides: Sides) -> None:

@@ -10,6 +10,7 @@ from typing import TypeVar
 from drkit.sources.volumes.agent.extract import selection
 from drkit.sources.volumes.agent.protocol import Fields, Rows, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import OpenRepository, VolumeArchive, VolumeRepository
+from drkit.vault.borg_internals.errors import is_damage
 from drkit.vault.borg_internals.items import Chunks, Item
 from drkit.vault.borg_internals.reading import MANIFEST_ID
 
@@ -44,10 +45,43 @@ def _describe(item: Item, chunks: Chunks) -> list[object]:
 
 
 def read_archive(repository: VolumeRepository, *, archive: str, archive_id: str) -> Fields:
-    """Authenticate all files of an archive, each chunk once."""
+    """Authenticate all files of an archive, each chunk once. The error names the damaged files."""
     with repository.open() as opened:
-        ids = dict.fromkeys(opened.archive(archive, archive_id).chunk_ids())
-        return {"bytes": _read(opened, ids)}
+        stored = opened.archive(archive, archive_id)
+        ids = dict.fromkeys(stored.chunk_ids())
+
+        try:
+            return {"bytes": _read(opened, ids)}
+        except Exception as error:
+            if not is_damage(error):
+                raise
+
+            intact_ids = ids.keys() - find_damaged(opened, ids)
+            _require_chunks(archive, stored, intact_ids)
+            raise
+
+
+def find_damaged(repository: OpenRepository, ids: Iterable[bytes]) -> set[bytes]:
+    """Return the chunks that cannot be read. A read stops at the first one, so a batch with one is read again."""
+    damaged = set()
+
+    for batch in batches(ids):
+        if not _is_intact(repository, batch):
+            damaged |= {chunk_id for chunk_id in batch if not _is_intact(repository, [chunk_id])}
+
+    return damaged
+
+
+def _is_intact(repository: OpenRepository, ids: list[bytes]) -> bool:
+    try:
+        for _ in repository.read_chunks(ids):
+            pass
+    except Exception as error:
+        if not is_damage(error):
+            raise
+        return False
+
+    return True
 
 
 def read_share(

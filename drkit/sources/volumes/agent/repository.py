@@ -52,10 +52,14 @@ class VolumeRepository:
         reading.provide_passphrase(self._passphrase)
 
     @contextmanager
-    def open(self) -> Iterator[OpenRepository]:
-        """Open the repository's last commit for reading."""
+    def open(self, *, for_writing: bool = False) -> Iterator[OpenRepository]:
+        """Open the repository's last commit."""
         self.provide_passphrase()
-        with reading.open_without_lock(self.url) as borg:
+        opening = (
+            reading.open_for_writing(self.url, self.lock_wait) if for_writing else reading.open_without_lock(self.url)
+        )
+
+        with opening as borg:
             if not borg.is_encrypted:
                 raise TaskFailed("VerificationFailed", "its repository was replaced by one that is not encrypted")
             yield OpenRepository(borg, self.controller)

@@ -124,7 +124,13 @@ def ensure_load_balancer(
         move_to_network(api, balancer, network)
     if spec.service_uid:
         targets |= _added_by_controller(api, balancer, desired.restore_id)
-    _replace_targets(api, balancer, targets, keep=set(map(parse_target, spec.foreign_targets)))
+    keep = set(map(parse_target, spec.foreign_targets))
+    if desired.keeps_other_nodes:
+        keep = set(read_targets(api, balancer))
+        reached = {server.id for server in api.client.servers.get_all() for old in keep if routes_to(old, server)}
+        targets = {target for target in targets if target.value not in reached}
+
+    _replace_targets(api, balancer, targets, keep=keep)
 
     public_addresses = servers.public_addresses(balancer) if spec.public else ()
     return ProvisionedLoadBalancer(
@@ -238,7 +244,7 @@ def _desired_targets(api: HetznerApi, spec: DesiredLoadBalancer, desired: Desire
     if spec.selector:
         selected_ids = {server.id for server in all_servers if routes_to(selector, server)}
 
-    if selected_ids == {server.id for server in new_servers}:
+    if new_servers and selected_ids == {server.id for server in new_servers}:
         return {selector}
 
     _log.info("%s gets a target for each new Hetzner server: no label selector matches exactly those", spec.name)
@@ -271,6 +277,9 @@ def exclude_new_servers(api: HetznerApi, desired: DesiredResources) -> None:
 
     Each such selector is replaced with the servers that it matches now, so current traffic is unaffected.
     """
+    if desired.keeps_other_nodes:  # such a server fails its health check until it is a node of the cluster
+        return
+
     for balancer in find_preexisting(api, desired):
         _replace_selectors(api, balancer, desired)
 

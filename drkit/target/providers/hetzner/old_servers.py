@@ -80,7 +80,9 @@ def fence(api: HetznerApi, desired: DesiredResources) -> None:
     for balancer in load_balancer.find_preexisting(api, desired):
         load_balancer.record_original_state(api, balancer, desired.restore_id)
         for target in load_balancer.read_targets(api, balancer):
-            if any(routes_to(target, server) for server in old_servers):
+            # A selector may lead to other nodes too. The health check keeps its traffic from a server that is off.
+            is_shared = desired.keeps_other_nodes and target.kind == "label_selector"
+            if not is_shared and any(routes_to(target, server) for server in old_servers):
                 load_balancer.remove_target(api, balancer, target)
 
     servers.power_off(api, *old_servers)

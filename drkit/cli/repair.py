@@ -1,0 +1,104 @@
+"""What the user sees of ``drkit restore`` without a target: the proposal, the prompt and the result."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import typer
+
+from drkit.cli.common import is_verbose, print_lines, print_notice, reporter, require_cluster_name, show_json
+from drkit.common.errors import SourceFailed
+from drkit.common.findings import Severity
+from drkit.common.text_format import format_table, printable
+from drkit.restore.open_backups import open_backups
+from drkit.restore.repair.run import RepairProposal, propose_repair
+from drkit.restore.report_output import format_report
+from drkit.setup.adoption.finish_repair import RepairResult, repair_cluster
+from drkit.steps.repair import NodeCondition
+from drkit.steps.request import RestoreRequest
+from drkit.vault.site import Site
+
+_CONDITIONS = {
+    NodeCondition.READY: "ready",
+    NodeCondition.RUNNING: "runs, but is not known to be ready",
+    NodeCondition.STOPPED: "k3s is stopped",
+    NodeCondition.LOST: "LOST",
+}
+
+
+def show_proposal(site: Site, request: RestoreRequest, *, as_json: bool) -> None:
+    """Print what a repair would do, with its steps."""
+    with reporter() as progress:
+        proposal = propose_repair(open_backups(site, request, progress), request)
+
+    if as_json:
+        show_json(proposal)
+        return
+
+    print_lines(_format_proposal(proposal))
+    if proposal.plan:
+        print_lines(["", "steps:", *(f"  {step.id}: {printable(step.describe())}" for step in proposal.plan.steps)])
+
+
+def run_and_show_repair(site: Site, request: RestoreRequest, confirmation: str, *, as_json: bool) -> None:
+    """Repair the cluster once the user has agreed, and exit with 3 if something is still missing."""
+    progress = reporter()
+
+    with ExitStack() as shown:
+
+        def approve(proposal: RepairProposal) -> None:
+            shown.close()  # progress bars would overwrite the prompt
+            print_notice("\n".join(_format_proposal(proposal)))
+            require_cluster_name(
+                site.config.cluster.name, confirmation=confirmation, consequence="this changes the cluster"
+            )
+            shown.enter_context(progress)
+
+        shown.enter_context(progress)
+        result = repair_cluster(site, request, approve, progress)
+
+    if as_json:
+        show_json(result)
+    else:
+        print_lines(_format_result(result))
+
+    if result.is_partial:
+        raise typer.Exit(SourceFailed.exit_code)
+
+
+def _format_proposal(proposal: RepairProposal) -> Iterator[str]:
+    rows = [[printable(node.name), node.role, _CONDITIONS[node.condition]] for node in proposal.nodes]
+    yield from format_table(["NODE", "ROLE", "STATE"], rows)
+    yield ""
+
+    if proposal.plan is None:
+        yield "all nodes are ready, so there is nothing to repair"
+        yield "to bring back an application or its data: drkit undo NAME"
+        return
+
+    yield "the repair:"
+    yield from (f"  {printable(action)}" for action in proposal.actions)
+
+    if proposal.losses:
+        yield "you lose:"
+        yield from (f"  {printable(loss)}" for loss in proposal.losses)
+    if proposal.cost:
+        yield f"it costs {proposal.cost}"
+
+
+def _format_result(result: RepairResult) -> Iterator[str]:
+    if result.nodes is None:
+        yield from _format_proposal(result.proposal)
+        return
+
+    if result.data:
+        yield from format_report(result.data, brief=not is_verbose())
+
+    yield from (f"warning: {printable(warning)}" for warning in result.nodes.warnings)
+    yield from (f"update {printable(reminder)}" for reminder in result.nodes.reissue)
+    for item in result.nodes.partial:
+        yield f"not repaired: {printable(item.what)}: {printable(item.reason)}; {printable(item.retry)}"
+
+    for finding in result.protection:
+        yield printable(finding.message if finding.severity is Severity.OK else f"! {finding.message}; {finding.hint}")
+
+    yield "the repair has ended with the problems above" if result.is_partial else "the cluster is repaired"

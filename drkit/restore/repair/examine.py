@@ -1,0 +1,208 @@
+"""Find out which nodes are alive, and which repair is the smallest. Nothing here changes anything.
+
+There are two witnesses: the API server, and each node's own systemd, over SSH. A node is lost only if neither vouches
+for it. So a firewall that keeps drkit out never makes a working node look lost, as long as the API server answers.
+"""
+
+import logging
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from drkit.cluster import node_pools
+from drkit.cluster.k3s import KUBECONFIG, DatastoreType
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, Object
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.connect import bound_to
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.nodes import inventory
+from drkit.cluster.topology import ClusterTopology, recorded_pools
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeView
+from drkit.common import process
+from drkit.common.errors import NodeUnreachable, OtherCluster, PreflightFailed, RestoreFailed, SourceFailed, UsageError
+from drkit.config.model import Config
+from drkit.config.sections import ClusterConfig
+from drkit.restore.cutover.old_cluster import as_node
+from drkit.restore.rebuild.install_k3s import UNITS
+from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair
+from drkit.target.admin_api import ApiMachine, open_api_access
+from drkit.target.fenced_nodes import read_fenced_nodes
+from drkit.target.machines import connect_examined
+from drkit.target.providers.base import SSH_PORT
+
+_log = logging.getLogger(__name__)
+
+_SSH_SECONDS = 30.0
+
+# $1: the unit of k3s. A machine without the node's password was reinstalled.
+_STATE_SCRIPT = """
+if [ -e /etc/rancher/node/password ]; then systemctl show --property=ActiveState --value "$1"; else echo blank; fi
+"""
+_CONDITIONS = {"blank": NodeCondition.LOST, "inactive": NodeCondition.STOPPED}
+
+
+class ClusterIsLost(PreflightFailed):
+    """No node is left, so there is nothing to repair."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterState:
+    """The nodes, and a client for the API server if it works."""
+
+    nodes: tuple[ExaminedNode, ...]
+    api: KubeApi | None
+
+
+def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack) -> ClusterState:
+    """Ask the API server and every node that it, the backup or ``drkit.yaml`` knows. ``stack`` closes the client."""
+    cluster = config.cluster
+    pools = recorded_pools(topology)
+    recorded = [NodeView.of(as_node(node)) for node in topology.get("nodes", ())]
+    recorded = [node for node in recorded if not node_pools.is_autoscaled(node.name, pools)]
+    known = {node.name: node for node in _log_in(cluster, inventory.merge_members(cluster.servers, recorded))}
+
+    for server in known.values():
+        if server.role == "server" and (answer := _list_nodes(cluster, server, stack)):
+            api, listed = answer
+            return ClusterState(nodes=_combine(cluster, known, listed, read_fenced_nodes(api)), api=api)
+
+    return ClusterState(nodes=tuple(known.values()), api=None)
+
+
+def _log_in(cluster: ClusterConfig, members: Sequence[NodeView]) -> list[ExaminedNode]:
+    def examine(member: NodeView) -> ExaminedNode:
+        node = ExaminedNode(
+            name=member.name,
+            role="server" if member.is_server else "agent",
+            condition=NodeCondition.LOST,
+            address=inventory.ssh_address(cluster, member),
+            ips=tuple(dict.fromkeys(member.ips)),
+            hostname=member.labels.get(HOSTNAME_LABEL, member.name),
+            uid=member.uid,
+        )
+        return node.replace(condition=ask_systemd(cluster, node))
+
+    with process.thread_pool(max(len(members), 1), "examine") as pool:
+        return list(pool.map(examine, members))
+
+
+def ask_systemd(cluster: ClusterConfig, node: ExaminedNode) -> NodeCondition:
+    """Return what a node itself says of k3s. One that refuses the login is not lost: it runs."""
+    port = cluster.ssh.port or SSH_PORT
+    is_probed = not cluster.ssh.jump and not inventory.is_local_address(node.address)
+    if is_probed and not inventory.is_port_open(node.address, port):
+        return NodeCondition.LOST
+
+    try:
+        with connect_examined(cluster, node) as connection:
+            result = connection.run(["sh", "-c", _STATE_SCRIPT, "sh", UNITS[node.role]], deadline=_SSH_SECONDS)
+    except (NodeUnreachable, process.DeadlineExceeded) as error:
+        _log.info("cannot log in to %s: %s", node.name, error)
+        return NodeCondition.RUNNING if is_probed else NodeCondition.LOST
+
+    return _CONDITIONS.get(result.stdout.decode(errors="replace").strip(), NodeCondition.RUNNING)
+
+
+def _list_nodes(cluster: ClusterConfig, server: ExaminedNode, stack: ExitStack) -> tuple[KubeApi, list[Object]] | None:
+    """Return None if a k3s server has no working API. One that has lost its datastore starts as another cluster."""
+    if server.condition is not NodeCondition.RUNNING:
+        return None
+
+    try:
+        connection = stack.enter_context(connect_examined(cluster, server))
+        access, _tunnel = open_api_access(ApiMachine(connection, server.address, KUBECONFIG), stack)
+        api = bound_to(cluster, connect(access, FAIL_FAST_LIMITS))
+        return api, inventory.list_nodes(api)
+    except (SourceFailed, RestoreFailed, OtherCluster) as error:
+        _log.info("the API server on %s does not work: %s", server.name, error.message)
+        return None
+
+
+def _combine(
+    cluster: ClusterConfig, known: dict[str, ExaminedNode], listed: Iterable[Object], fenced: Collection[str]
+) -> tuple[ExaminedNode, ...]:
+    """Return the nodes as the API server lists them, and those that it no longer lists although they are lost."""
+    objects = {fields.name(node): node for node in listed}
+    members = inventory.merge_members(cluster.servers, map(NodeView.of, objects.values()))
+
+    nodes = {name: node for name, node in known.items() if node.is_lost and name not in fenced}
+    for member, node in zip(members, _log_in(cluster, members), strict=True):
+        nodes[node.name] = node.replace(condition=NodeCondition.READY) if member.ready else node
+
+    return tuple(nodes.values())
+
+
+def diagnose(state: ClusterState, chosen: Collection[str], datastore: DatastoreType | None) -> Repair | None:
+    """Return the smallest repair, or None if all nodes are ready.
+
+    Args:
+        chosen: the nodes that the user wants replaced.
+
+    Raises:
+        ClusterIsLost: no node is left.
+        UsageError: a chosen node does not exist.
+        PreflightFailed: the cluster is broken in a way that replacing nodes would not fix.
+    """
+    names = [node.name for node in state.nodes]
+    if unknown := sorted(set(chosen).difference(names)):
+        raise UsageError(f"--node {unknown[0]}: expected one of {', '.join(names)}")
+
+    nodes = tuple(node.replace(condition=NodeCondition.LOST) if node.name in chosen else node for node in state.nodes)
+    if state.api and chosen:  # the other nodes are left alone, whatever their state
+        nodes = tuple(node for node in nodes if node.name in chosen or not node.is_lost)
+
+    damage = _find_damage(nodes, datastore, has_api=state.api is not None, is_chosen=bool(chosen))
+    if damage is None:
+        return None
+
+    # While a k3s server can still come back by itself, nothing is known about the other nodes. The next repair asks it.
+    keeps_server = damage is Damage.DATASTORE and any(node.role == "server" and not node.is_lost for node in nodes)
+    if keeps_server or damage is Damage.STOPPED:
+        nodes = tuple(node for node in nodes if not node.is_lost)
+
+    return Repair(damage=damage, nodes=nodes)
+
+
+def _find_damage(
+    nodes: Sequence[ExaminedNode], datastore: DatastoreType | None, *, has_api: bool, is_chosen: bool
+) -> Damage | None:
+    servers = [node for node in nodes if node.role == "server"]
+    surviving_servers = [node for node in servers if not node.is_lost]
+    conditions = {node.condition for node in nodes}
+
+    if conditions <= {NodeCondition.LOST}:
+        raise ClusterIsLost("no node of the cluster answers", "rebuild it: drkit restore --to new-cluster")
+    if NodeCondition.STOPPED in conditions and not is_chosen:
+        return Damage.STOPPED
+    if not surviving_servers:
+        return Damage.DATASTORE
+
+    has_embedded_etcd = datastore is DatastoreType.EMBEDDED_ETCD
+    has_lost_quorum = has_embedded_etcd and len(surviving_servers) <= len(servers) // 2
+    if has_lost_quorum and len(surviving_servers) == 1:
+        return Damage.QUORUM
+
+    if has_api and not has_lost_quorum:
+        return Damage.NODES if NodeCondition.LOST in conditions else _refuse_unready(nodes)
+
+    has_own_datastore = has_embedded_etcd or datastore is DatastoreType.SQLITE
+    if len(servers) == 1 and has_own_datastore:
+        return Damage.DATASTORE
+
+    raise PreflightFailed(
+        f"k3s runs on {', '.join(node.name for node in surviving_servers)}, but the cluster has no working datastore",
+        "find the reason with journalctl -u k3s on those nodes\n"
+        "to give up a k3s server: drkit restore --node NAME\n"
+        "to give up all nodes: drkit restore --to new-cluster --switch-off",
+    )
+
+
+def _refuse_unready(nodes: Iterable[ExaminedNode]) -> None:
+    for node in nodes:
+        if node.condition is not NodeCondition.READY:
+            raise PreflightFailed(
+                f"{node.name} is not ready, but its machine runs, so it still has its data",
+                f"find the reason with journalctl -u {UNITS[node.role]} on it\n"
+                f"to replace it all the same: drkit backup; drkit restore --node {node.name}",
+            )

@@ -1,0 +1,215 @@
+"""The plan of a repair, in four stages. Each may be empty.
+
+1. The lost nodes are fenced.
+2. New machines are prepared, by the steps of a rebuild.
+3. The API server comes back, from the survivor's etcd or from the backup.
+4. The lost nodes leave the cluster, the new ones join, and the lost claims get new volumes.
+
+The data is not part of this plan. Its pods wait at the gate, and an ordinary undo loads it afterwards.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from drkit.cluster.k3s import DatastoreType
+from drkit.cluster.workloads.claims import claim_key
+from drkit.common.errors import PreflightFailed
+from drkit.common.values import Ref
+from drkit.config.model import Config
+from drkit.config.sections import LIVE_TARGET, LiveTarget, Server
+from drkit.restore.rebuild.host_plan import name_the_rest
+from drkit.restore.rebuild.node_plan import choose_file_source, prepare_machines
+from drkit.restore.rebuild.node_setups import DATASTORE, WriteNodeFiles, has_wireguard
+from drkit.restore.rebuild.node_steps import EnableManifests, JoinCluster, RestoreDatastore, StartApi, StartK3sServer
+from drkit.restore.rebuild.provision import provision_steps
+from drkit.restore.repair.newer_state import KeepNewerState, ListContainers, StopAgents
+from drkit.restore.repair.node_steps import (
+    FenceNodes,
+    FinishNodes,
+    HoldLostData,
+    KeepServer,
+    RemoveNodes,
+    ReplaceInstances,
+    ResetQuorum,
+    RestartNodes,
+)
+from drkit.sources.k3s.details import DatastoreDetails
+from drkit.sources.volumes.surviving_steps import RenewClaim
+from drkit.steps.base import RestorePlan
+from drkit.steps.plan_contents import PlannedMachine
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.repair import Damage, Repair
+from drkit.steps.request import RestoreRequest
+from drkit.target.machines import machine_step_id
+
+
+def choose_target(config: Config, request: RestoreRequest, repair: Repair) -> str:
+    """Return the target whose provider fences the lost nodes and supplies their replacements."""
+    keeps_server = repair.damage is Damage.DATASTORE and any(node.role == "server" for node in repair.survivors)
+    if keeps_server or repair.damage is Damage.STOPPED:
+        return LIVE_TARGET
+
+    return request.target or next(iter(config.rebuild_targets), LIVE_TARGET)
+
+
+def plan_repair(draft: PlanDraft, repair: Repair) -> RestorePlan:
+    """Return the plan, without its sources.
+
+    Raises:
+        PreflightFailed: a k3s server must be replaced, and the target has no machine; or the nodes need WireGuard.
+    """
+    add = partial(draft.add, RestorePhase.NODES)
+
+    if repair.damage is Damage.STOPPED:
+        add(RestartNodes())
+        return _finish(draft)
+
+    lost_names = ", ".join(node.name for node in repair.lost)
+    fenced = [add(FenceNodes(nodes=lost_names))] if repair.lost else []
+
+    new_machines = _choose_machines(draft, repair)
+    prepared = _prepare(draft, repair, new_machines, fenced)
+
+    has_api = _bring_back_api(draft, repair, prepared, fenced)
+    if repair.data.sources:
+        has_api = [add(HoldLostData(), *has_api)]
+
+    # A new node may take the name of a lost one, which is known once its machine exists.
+    created = [machine_step_id(machine.name) for machine in draft.machines]
+    removed = [add(RemoveNodes(nodes=lost_names), *has_api, *created)] if repair.lost else has_api
+    joined = _join(draft, repair, prepared, removed)
+
+    for claim in repair.data.claims:
+        add(RenewClaim(claim=claim_key(claim), manifest=claim), joined)
+    if repair.data.instance_claims or repair.data.clusters:
+        add(ReplaceInstances(), joined)
+
+    _name_losses(draft, repair)
+    return _finish(draft)
+
+
+def _finish(draft: PlanDraft) -> RestorePlan:
+    return RestorePlan(
+        cluster=draft.config.cluster.name,
+        request=draft.request,
+        survey=draft.survey,
+        mode=draft.mode,
+        steps=tuple(draft.steps[RestorePhase.NODES]),
+        machines=tuple(draft.machines),
+        findings=tuple(draft.findings),
+    )
+
+
+def _choose_machines(draft: PlanDraft, repair: Repair) -> list[PlannedMachine]:
+    """Return a machine for each lost node that can get one, k3s servers first."""
+    target = draft.target
+    lost = sorted(repair.lost, key=lambda node: node.role != "server")
+    names: list[str] = []
+
+    if target.creates_machines:
+        names = [node.name for node in lost]
+    elif not isinstance(target, LiveTarget):
+        in_use = {host for node in repair.survivors for host in (node.name, node.address, *node.ips)}
+        spares = [spare for spare in (*target.agents, *reversed(target.servers)) if isinstance(spare, Server)]
+        names = [spare.name for spare in spares if in_use.isdisjoint({spare.name, spare.address})]
+
+    if draft.request.without_replacement:
+        names = []
+
+    machines = [
+        PlannedMachine(name=name, role=node.role, old_node=node.name) for name, node in zip(names, lost, strict=False)
+    ]
+    has_server = any(node.role == "server" for node in (*repair.survivors, *machines))
+    if not has_server:
+        raise PreflightFailed(
+            f"{lost[0].name} must be replaced, and there is no machine for that",
+            "name a spare machine: drkit init --spare ADDRESS",
+        )
+
+    return machines
+
+
+def _prepare(
+    draft: PlanDraft, repair: Repair, new_machines: Sequence[PlannedMachine], fenced: Sequence[str]
+) -> dict[PlannedMachine, str]:
+    """Add the steps after which k3s may start on each machine, and return their ids."""
+    add = partial(draft.add, RestorePhase.NODES)
+    kept_servers = [node for node in repair.survivors if node.role == "server" and repair.damage is Damage.DATASTORE]
+
+    draft.machines = list(new_machines)
+    file_sources = {machine: choose_file_source(draft, machine) for machine in draft.machines}
+    prepared = {}
+
+    if any(has_wireguard(draft.sources[source]) for source in file_sources.values() if source):
+        raise PreflightFailed(
+            "the nodes are connected through WireGuard, in which drkit cannot replace a single one",
+            "use the other nodes with --without-replacement, or rebuild: drkit restore --to new-cluster --switch-off",
+        )
+
+    if draft.machines:
+        for step in provision_steps(draft):
+            add(step, *step.needs, *fenced)
+        name_the_rest(draft, file_sources)
+        prepared = prepare_machines(draft, file_sources)
+
+    for server in kept_servers:
+        machine = PlannedMachine(name=server.name, role="server", old_node=server.name)
+        draft.machines = [machine]
+        kept = add(KeepServer(machine=machine), *fenced)
+        prepared[machine] = add(WriteNodeFiles(machine=machine, source=choose_file_source(draft, machine)), kept)
+
+    return prepared
+
+
+def _bring_back_api(
+    draft: PlanDraft, repair: Repair, prepared: Mapping[PlannedMachine, str], fenced: Sequence[str]
+) -> list[str]:
+    add = partial(draft.add, RestorePhase.NODES)
+
+    if repair.damage is Damage.QUORUM and repair.server:
+        return [add(ResetQuorum(server=repair.server.name), *fenced)]
+    if repair.damage is not Damage.DATASTORE:
+        return list(fenced)
+
+    server = draft.machines[0]
+    datastore = DatastoreDetails.of(draft.sources[DATASTORE]).datastore
+    if datastore not in {DatastoreType.EMBEDDED_ETCD, DatastoreType.SQLITE}:  # it has outlived the k3s server
+        return [add(StartApi(machine=server), prepared[server])]
+
+    restored = add(RestoreDatastore(machine=server, datastore=datastore), prepared[server])
+    stopped = add(StopAgents(), add(ListContainers(), restored))
+    return [add(KeepNewerState(), add(StartApi(machine=server), stopped))]
+
+
+def _join(draft: PlanDraft, repair: Repair, prepared: Mapping[PlannedMachine, str], removed: Sequence[str]) -> str:
+    """Add the steps that start the nodes, and return the id of the last. etcd takes one new member at a time."""
+    add = partial(draft.add, RestorePhase.NODES)
+    joining = list(draft.machines)
+
+    if repair.damage is Damage.DATASTORE:
+        removed = [add(StartK3sServer(machine=joining.pop(0)), *removed)]
+
+    previous = add(RestartNodes(), *removed)
+    for machine in joining:
+        previous = add(JoinCluster(machine=machine), previous, prepared[machine])
+
+    if not draft.machines:
+        return previous
+    return add(EnableManifests(), add(FinishNodes(), previous))
+
+
+def _name_losses(draft: PlanDraft, repair: Repair) -> None:
+    for name in repair.data.without_backup:
+        if not draft.config.skips_volume(Ref.parse(name)):
+            draft.warn_of_loss(
+                f"{name} was on a lost node and has no backup: it will be empty",
+                "if the node's disk can be repaired, do that instead",
+            )
+
+    gone = {node.name for node in repair.lost} - {machine.name for machine in draft.machines}
+    for workload, nodes in sorted(draft.topology.get("pinned_workloads", {}).items()):
+        if gone.issuperset(nodes):
+            draft.require_by_hand(
+                f"put the name of another node into {workload}",
+                "select the node by a label of your own, which its replacement gets too",
+            )

@@ -1,0 +1,112 @@
+"""What a repair has found: which nodes of the live cluster are lost, and what was stored on them.
+
+A *repair* replaces single nodes, or their datastore, and keeps the rest of the cluster. ``drkit.restore.repair`` has
+the story.
+"""
+
+from enum import StrEnum, auto
+from typing import Any
+
+from drkit.common.values import Ref, Value
+from drkit.steps.plan_contents import DataLocation, Role
+
+REPAIR_JOURNALS = "lost-nodes"
+"""The name under which repairs keep their journals and their lock, in the place of a target's name."""
+
+
+class Damage(StrEnum):
+    """What is wrong with the cluster. Lost workers may come with any but the first."""
+
+    STOPPED = auto()
+    """k3s was stopped on machines that still run."""
+    NODES = auto()
+    """Nodes are lost, and the API server works."""
+    QUORUM = auto()
+    """Most k3s servers are lost, and one has kept its etcd."""
+    DATASTORE = auto()
+    """All k3s servers are lost, or the only one has no usable datastore."""
+
+
+class NodeCondition(StrEnum):
+    """What the API server and SSH say about a node."""
+
+    READY = auto()
+    RUNNING = auto()
+    """k3s runs or keeps starting, but the node is not known to be ready."""
+    STOPPED = auto()
+    LOST = auto()
+    """It is not ready, and SSH does not answer or finds no k3s. Or the user has chosen it with ``--node``."""
+
+
+class ExaminedNode(Value):
+    """A node of the live cluster."""
+
+    name: str
+    role: Role
+    condition: NodeCondition
+    address: str
+    """For SSH."""
+    ips: tuple[str, ...] = ()
+    """The addresses that its Node has, internal ones first."""
+    hostname: str = ""
+    """The label by which local volumes name it."""
+    uid: str = ""
+
+    @property
+    def is_lost(self) -> bool:
+        return self.condition is NodeCondition.LOST
+
+
+class LostSource(Value):
+    """A source whose data was on a lost node. ``selector`` is the argument of the undo that loads it."""
+
+    source: str
+    selector: str
+    location: DataLocation
+
+
+class LostData(Value):
+    """What was stored on the lost nodes."""
+
+    sources: tuple[LostSource, ...] = ()
+    claims: tuple[dict[str, Any], ...] = ()
+    """The manifests of the claims that get new volumes."""
+    instance_claims: tuple[Ref, ...] = ()
+    """The claims of CloudNativePG instances whose cluster has another one. The operator replaces these instances."""
+    clusters: tuple[Ref, ...] = ()
+    """The CloudNativePG clusters that have no instance left."""
+    without_backup: tuple[str, ...] = ()
+
+
+class Repair(Value):
+    """The facts on which the plan of a repair depends."""
+
+    damage: Damage
+    nodes: tuple[ExaminedNode, ...]
+    data: LostData = LostData()
+
+    @property
+    def lost(self) -> list[ExaminedNode]:
+        return [node for node in self.nodes if node.is_lost]
+
+    @property
+    def survivors(self) -> list[ExaminedNode]:
+        return [node for node in self.nodes if not node.is_lost]
+
+    @property
+    def workers(self) -> list[ExaminedNode]:
+        """The surviving agents."""
+        return [node for node in self.survivors if node.role == "agent"]
+
+    @property
+    def server(self) -> ExaminedNode | None:
+        """The k3s server that keeps its datastore, and that new nodes join. None if the datastore is restored."""
+        servers = [node for node in self.survivors if node.role == "server"]
+        ready_first = sorted(servers, key=lambda node: node.condition is not NodeCondition.READY)
+
+        return None if self.damage is Damage.DATASTORE else ready_first[0]
+
+    @property
+    def has_api(self) -> bool:
+        """Whether the API server works throughout the repair."""
+        return self.damage is Damage.NODES

@@ -1,0 +1,192 @@
+"""``drkit restore`` without a target, on hollow servers: only what is lost is replaced."""
+
+from typing import Any
+
+import pytest
+
+from drkit.config.loader import load_config
+from tests.e2e.lose_cluster.test_rebuild import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, configure
+from tests.support.hollow.node_agent import PROVISIONER_LABEL, PROVISIONER_ROLE, STARTED_PODS, STORAGE
+from tests.support.hollow.owner import network, owner
+from tests.support.hollow.servers import HollowNetwork, HollowServer
+from tests.support.site import Site
+from tests.support.waiting import until
+
+__all__ = ["network", "owner"]
+
+pytestmark = pytest.mark.slow
+
+ONLY_CONTROL_PLANE = {**FIRST_SERVER, "node-taint": ["control-plane=true:NoSchedule"]}
+NEW_APPLICATION = SHOP.replace("shop", "blog")
+READ_ORDERS = f"cat {STORAGE}/*_shop_data/orders"
+
+
+def test_worker_and_control_plane_are_replaced_one_after_the_other(owner: Site, network: HollowNetwork) -> None:
+    server, worker = start_shop(owner, network)
+    new_server = network.boot("new-server")
+    new_worker = network.boot("new-worker")
+    configure(owner, spares=[new_server, new_worker])
+    owner.run("backup")
+
+    assert "nothing to repair" in owner.run("restore").out
+
+    worker.lose()
+    await_not_ready(server, worker)
+    assert "drkit restore" in owner.run("status", expect=None).out
+
+    proposal = owner.run("restore", expect=2).err
+    assert "fence worker, and replace it with the spare machine new-worker" in proposal
+    assert "the changes to volumes/shop/data of the last" in proposal
+
+    repair(owner)
+
+    server.run(AWAIT_SHOP)
+    assert server.objects("nodes").keys() == {"server", "new-worker"}
+    assert new_worker.run(READ_ORDERS) == ORDERS
+    assert new_worker.run(f"cat {STARTED_PODS}/shop_web-* | sort --unique") == "orders\n"
+    with pytest.raises(AssertionError, match="drkit has replaced this node"):
+        server.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "worker"}})
+
+    # All of this is newer than the backup with which the repair has ended.
+    new_worker.run(f"echo later >>$(echo {STORAGE}/*_shop_data/orders)")
+    server.run(f"k3s kubectl set image --namespace=shop deployment/web web=nginx:2; {AWAIT_SHOP}")
+    server.run("k3s kubectl apply --filename=-", NEW_APPLICATION)
+    server.run(AWAIT_SHOP.replace("shop", "blog"))
+    new_worker.run(f"cd {STORAGE}/*_blog_data; echo first >post")
+    server.lose()
+
+    assert "--old-is-dead" in owner.run("restore", "--confirm=k3s", expect=16).err
+    repair(owner, "--old-is-dead")
+
+    new_server.run(AWAIT_SHOP)
+    assert new_server.objects("nodes").keys() == {"new-server", "new-worker"}
+    assert new_worker.run(READ_ORDERS) == f"{ORDERS}later\n"
+    assert images_of_shop(new_server) == {"nginx:2"}
+
+    new_server.run("k3s kubectl apply --filename=-", NEW_APPLICATION)
+    new_server.run(AWAIT_SHOP.replace("shop", "blog"))
+    assert new_worker.run(f"cat {STARTED_PODS}/blog_web-* | sort --unique").split() == ["post"]
+
+    assert load_config(owner.config).targets["new-cluster"].servers == []
+
+
+@pytest.mark.hours
+def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site, network: HollowNetwork) -> None:
+    server, worker = start_shop(owner, network)
+    configure(owner, spares=[])
+    owner.run("backup")
+    worker.run(f"echo later >>$(echo {STORAGE}/*_shop_data/orders)")
+
+    server.run("systemctl stop k3s")
+    assert repair(owner)["proposal"]["actions"] == ["start k3s on server"]
+
+    database = "/var/lib/rancher/k3s/server/db/etcd/member/snap/db"
+    server.run(f"systemctl stop k3s; echo garbage >{database}; systemctl start --no-block k3s")
+    repair(owner)
+
+    server.run(AWAIT_SHOP)
+    assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
+    assert server.run("cat /var/lib/rancher/k3s/server-before-*/etcd/member/snap/db") == "garbage\n"
+
+
+@pytest.mark.hours
+def test_one_of_three_servers_and_then_the_quorum(owner: Site, network: HollowNetwork) -> None:
+    first, second, third = (network.boot(name) for name in ("first", "second", "third"))
+    first.start_k3s(FIRST_SERVER)
+    for server in (second, third):
+        server.start_k3s({"server": f"https://{first.address}:6443", "token": FIRST_SERVER["token"]})
+        first.run(f"k3s kubectl wait --for=create --timeout=120s node/{server.name}")
+
+    spare = network.boot("spare")
+    (owner.path / "kubeconfig").write_text(first.kubeconfig())
+    configure(owner, spares=[spare])
+    owner.run("backup")
+
+    second.run("k3s kubectl create configmap one")
+    first.lose()
+    await_not_ready(second, first)
+    repair(owner)
+    assert second.objects("nodes --selector=node-role.kubernetes.io/etcd").keys() == {"second", "third", "spare"}
+
+    second.run("k3s kubectl create configmap two")
+    third.run("k3s kubectl get configmap two")
+    second.lose()
+    spare.lose()
+    repair(owner, "--old-is-dead")
+
+    assert third.objects("nodes").keys() == {"third"}
+    assert third.objects("configmaps").keys() >= {"one", "two"}
+
+
+@pytest.mark.hours
+def test_repair_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
+    server, worker = start_shop(owner, network)
+    spare = network.boot("spare")
+    configure(owner, spares=[spare])
+    owner.run("backup")
+    worker.lose()
+    await_not_ready(server, worker)
+
+    for step in (
+        "fence",
+        "files spare",
+        "remove-nodes",
+        "join spare",
+        "renew-claim shop/data",
+        "merge-files shop/data",
+    ):
+        kill_at(owner, step)
+    repair(owner)
+
+    server.run(AWAIT_SHOP)
+    assert spare.run(READ_ORDERS) == ORDERS
+    assert spare.run(f"cat {STARTED_PODS}/shop_web-* | sort --unique") == "orders\n"
+
+
+def start_shop(owner: Site, network: HollowNetwork) -> tuple[HollowServer, HollowServer]:
+    """Return a k3s server, and the worker that runs the shop."""
+    server = network.boot("server")
+    worker = network.boot("worker")
+    server.start_k3s(ONLY_CONTROL_PLANE)
+    server.run(PROVISIONER_ROLE)
+
+    joining = {"server": f"https://{server.address}:6443", "token": FIRST_SERVER["token"]}
+    worker.start_k3s({**joining, "node-label": [PROVISIONER_LABEL]}, "k3s-agent")
+
+    (owner.path / "kubeconfig").write_text(server.kubeconfig())
+    server.run("k3s kubectl apply --filename=-", SHOP)
+    server.run(AWAIT_SHOP)
+    worker.run(f"cd {STORAGE}/*_shop_data; cat >orders", ORDERS)
+
+    return server, worker
+
+
+def await_not_ready(server: HollowServer, lost: HollowServer) -> None:
+    server.run(f"k3s kubectl wait --for=condition=Ready=Unknown --timeout=180s node/{lost.name}")
+
+
+def repair(owner: Site, *options: str) -> dict[str, Any]:
+    result: dict[str, Any] = owner.run("restore", "--confirm=k3s", "--json", *options).json()
+
+    assert any("backed up as recovery point" in finding["message"] for finding in result["protection"])
+    return result
+
+
+def kill_at(owner: Site, step: str) -> None:
+    """Start or continue a repair, and kill it once the journals show that a step has started."""
+
+    def has_started() -> bool:
+        journals = owner.path.glob("state/drkit/restores/*/*.jsonl")
+        return any(f'"step":"{step}"' in journal.read_text().replace('": "', '":"') for journal in journals)
+
+    with owner.start("restore", "--confirm=k3s") as running:
+        until(lambda: has_started() or running.poll() is not None, every=0.02, seconds=300)
+        running.kill()
+
+    assert has_started()
+
+
+def images_of_shop(server: HollowServer) -> set[str]:
+    pods = server.objects("pods --namespace=shop").values()
+
+    return {pod["spec"]["containers"][0]["image"] for pod in pods}
