@@ -10,7 +10,7 @@ from pathlib import Path
 
 import typer
 
-from drkit.cli.common import is_verbose, print_lines, reporter, require_cluster_name, show_json
+from drkit.cli.common import is_interactive, is_verbose, print_lines, reporter, require_cluster_name, show_json
 from drkit.cli.undo import approving
 from drkit.common.config_option import add_config_option
 from drkit.common.errors import PreflightFailed, SourceFailed
@@ -19,12 +19,13 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 from drkit.common.values import to_document
 from drkit.restore import run
+from drkit.restore.cutover.fencing import OldClusterIsAlive
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.report_output import format_report
 from drkit.steps.base import Step
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.vault.site import Site
+from drkit.vault.site import Site, open_site
 
 _MIN_POOL_SIZE = 4
 """From this many agents with similar names, a brief plan shows them in one line."""
@@ -70,7 +71,19 @@ def run_restore(
     with reporting(site, confirmation) as (ask, progress):
         if resume:
             return run.resume(site, request, ask, progress)
-        return run.restore(site, request, ask, progress)
+
+        try:
+            return run.restore(site, request, ask, progress)
+        except OldClusterIsAlive as error:
+            from drkit.restore.move.run import can_move, move_cluster
+
+            if not can_move(site.config, request):
+                raise
+            if not (confirmation or is_interactive()):
+                error.add_hint(f"to move it without losing a write, add --confirm {site.config.cluster.name}")
+                raise
+
+        return move_cluster(open_site(site.file), request, ask, progress)
 
 
 def _run_refill(

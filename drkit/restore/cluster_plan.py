@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from drkit.restore.after_hooks import plan_after_hooks
 from drkit.restore.gitops.plan import plan_for_rebuild, plan_for_running_cluster
+from drkit.restore.move.steps import plan_move
 from drkit.restore.rebuild.node_plan import plan_nodes
 from drkit.restore.refill.steps import plan_refill
 from drkit.restore.undo.gate_steps import plan_gate
@@ -21,6 +22,8 @@ def plan_before_sources(draft: PlanDraft) -> None:
 def plan_after_sources(draft: PlanDraft) -> None:
     """Add the steps that keep pods and controllers from working against those of the kinds."""
     if draft.mode.is_rebuild:
+        if draft.policies.moves_live_cluster:
+            plan_move(draft)
         plan_for_rebuild(draft)
     else:
         plan_gate(draft)

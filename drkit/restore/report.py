@@ -22,7 +22,7 @@ from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry
 from drkit.steps.restore_summaries import RunStatus, first_old_records
-from drkit.steps.results import OldDnsRecord, StepMessage, UnrestoredItem
+from drkit.steps.results import FinalPoint, OldDnsRecord, StepMessage, UnrestoredItem
 from drkit.vault.points.archive_names import slug
 
 _COMPLETED = frozenset({RunStatus.DONE, RunStatus.PARTIAL})
@@ -196,7 +196,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         restore=history.restore_id,
         mode=plan.mode,
         request=plan.request,
-        sources=plan.sources,
+        sources=tuple(_with_final_points(plan, history)),
         source_vaults=history.source_vaults,
         locked_copies=history.locked_copies,
         partial=tuple(item for items in unrestored.values() for item in items),
@@ -219,6 +219,15 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         attempts=tuple(attempts),
         report=state.state_dir() / "reports" / slug(plan.target) / f"{history.restore_id}.html",
     )
+
+
+def _with_final_points(plan: RestorePlan, history: RestoreHistory) -> Iterator[PlannedSource]:
+    """Yield the plan's sources. A move has taken its data from a later point, after which nothing was written."""
+    final_points = {name: final.point for final in history.results_of(FinalPoint) for name in final.sources}
+
+    for planned in plan.sources:
+        point = final_points.get(planned.source)
+        yield planned.replace(point=point, age=0) if point else planned
 
 
 def _loaded_sources(plan: RestorePlan, history: RestoreHistory) -> Iterator[str]:

@@ -10,6 +10,7 @@ databases existed at the requested time, so the plan is then made and approved a
 from __future__ import annotations
 
 import logging
+from functools import partial
 
 from drkit.common.errors import PreflightFailed
 from drkit.common.findings import Finding
@@ -79,6 +80,10 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
             plan = plan_restore(backups, plan.request.replace(accept_failures=False), plan.survey)
             _approve(backups, plan, confirm)
 
+        if plan.policies.moves_live_cluster:
+            from drkit.restore.move.old_cluster import moving  # noqa: PLC0415 - slow to import
+
+            return attempt.execute(plan, partial(moving, site, backups))
         if not plan.policies.swaps_live_data:
             return attempt.execute(plan)
 

@@ -26,7 +26,12 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     graph = _Graph(has_background=bool(phases[RestorePhase.BACKGROUND_DATA]))
     # A rehearsal gets no traffic, and changes nothing that belongs to the live cluster.
     takes_over = draft.mode.is_rebuild and draft.policies.succeeds_old_cluster
+    is_move = draft.policies.moves_live_cluster
     fence = [Fence(old_is_dead=request.old_is_dead)] if takes_over else []
+    if is_move:
+        from drkit.restore.move.steps import ShutDownOldCluster  # noqa: PLC0415 - slow to import
+
+        fence = [ShutDownOldCluster()]
 
     # The old machines' names can be reused only once those machines are off.
     fenced = graph.add(fence if request.replace_servers else ())
@@ -39,9 +44,13 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
     objects = graph.add(phases[RestorePhase.POD_NETWORK], after=objects)
 
+    objects = graph.add(phases[RestorePhase.PRELOAD], after=objects)
+    final_backup = graph.add(phases[RestorePhase.FINAL_BACKUP], after=objects) if is_move else ()
+    objects = final_backup or objects
+
     background = graph.add(phases[RestorePhase.BACKGROUND_DATA], after=objects) if graph.has_background else ()
     data = graph.add(phases[RestorePhase.DATA], after=objects)
-    data += graph.add(phases[RestorePhase.EXTERNAL_DATA])
+    data += graph.add(phases[RestorePhase.EXTERNAL_DATA], after=final_backup)
     data = graph.add(phases[RestorePhase.SERVER_DATA], after=data, awaits=background)
     data = graph.add(phases[RestorePhase.OWNERS], after=data)
 

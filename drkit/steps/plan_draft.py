@@ -39,6 +39,10 @@ class RestorePhase(Enum):
     """Apply Kubernetes objects. Their pods wait at the gate."""
     POD_NETWORK = auto()
     """Work that needs the pod network, whose plugin may have come with the objects."""
+    PRELOAD = auto()
+    """In a move, fill the volumes while the old cluster serves."""
+    FINAL_BACKUP = auto()
+    """In a move, stop the writers of the old cluster, and back up their data once more."""
     BACKGROUND_DATA = auto()
     """In a rebuild, load and verify data that may take hours. Until ``RELEASE``, only its users wait for it."""
     DATA = auto()

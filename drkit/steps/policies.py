@@ -17,6 +17,7 @@ class Operation(StrEnum):
     UNDO = auto()
     REFILL = auto()
     REPAIR = auto()
+    MOVE = auto()
     TABLE = auto()
     EXTRACT = auto()
 
@@ -37,6 +38,8 @@ class Policies:
     existing_data: ExistingData = ExistingData.PROTECT
     succeeds_old_cluster: bool = True
     """A rebuilt cluster fences the old one, and inherits its traffic, its volumes and its databases' identities."""
+    moves_live_cluster: bool = False
+    """The old cluster serves during the rebuild. Its writers then stop, and what they have changed is sent too."""
     isolates_workloads: bool = False
     """Nothing may reach a live system: the network is isolated, and there is no VPN or custom restore command."""
     asks_before_loss: bool = True
@@ -69,8 +72,8 @@ def decide_policies(operation: Operation, *, expires: bool) -> Policies:
                 asks_before_loss=False,
                 gives_up_failures=True,
             )
-        case Operation.RESTORE | Operation.REPAIR:
-            return Policies()
+        case Operation.RESTORE | Operation.REPAIR | Operation.MOVE:
+            return Policies(moves_live_cluster=operation is Operation.MOVE)
         case Operation.UNDO:
             return Policies(existing_data=ExistingData.SWAP, searches_for_deleted=True, creates_unused_roles=False)
         case Operation.REFILL:

@@ -133,3 +133,12 @@ def _dump_result(result: StepResult) -> dict[str, Any]:
 
 
 StoredResult = Annotated[StepResult, PlainValidator(load_with_class), PlainSerializer(_dump_result)]
+
+
+class FinalPoint(StepResult):
+    """The recovery point with the last writes of a cluster that is moved."""
+
+    unmasked = ("point", "sources")
+
+    point: str
+    sources: tuple[str, ...]

@@ -61,6 +61,10 @@ def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
     return f"{action}; data written since the backup will be missing from the new cluster"
 
 
+class OldClusterIsAlive(PreflightFailed):
+    """Machines of the old cluster answer. If it is healthy, it can be moved instead."""
+
+
 class FencedCluster(StepResult):
     """The old machines that are powered off."""
 
@@ -90,7 +94,7 @@ class Fence(Step):
 
         # The new cluster's cloud controller takes over a load balancer that it manages as soon as it starts. That is
         # before this step, unless --replace puts the step first.
-        must_be_off = _has_managed_balancer(context) and not context.request.replace_servers
+        must_be_off = has_managed_balancer(context) and not context.request.replace_servers
         _require_fenceable(context, probe_old_cluster(context), must_be_off=must_be_off)
 
     def reason_to_wait(self, call: StepCall) -> str:
@@ -136,7 +140,8 @@ class CutoverStep(Step):
     category = StepCategory.TRAFFIC
 
     def run(self, call: StepCall) -> MovedTraffic:
-        if not call.context.request.old_is_dead:
+        # A move has stopped k3s on the old machines itself. They may still answer.
+        if not (call.context.request.old_is_dead or call.context.policies.moves_live_cluster):
             fenced = [name for result in call.context.results_of(FencedCluster) for name in result.powered_off]
             if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(call.context, again=True), fenced):
                 raise PreflightFailed(blocker.message, blocker.hint)
@@ -153,7 +158,8 @@ def _require_fenceable(
     """Raise ``PreflightFailed`` unless the old cluster is dead or may be powered off."""
     may_switch_off = context.request.replace_servers or context.request.switch_off
     if blocker := old_cluster.find_restore_blocker(state, may_switch_off=may_switch_off, must_be_off=must_be_off):
-        raise PreflightFailed(blocker.message, blocker.hint)
+        error_class = OldClusterIsAlive if state.responding and not may_switch_off else PreflightFailed
+        raise error_class(blocker.message, blocker.hint)
 
 
 def probe_old_cluster(context: RestoreContext, *, again: bool = False) -> old_cluster.OldClusterState:
@@ -239,12 +245,10 @@ def _may_have_traffic(context: RestoreContext, *, address_reused: bool) -> bool:
         if isinstance(step, CutoverStep) and not is_unknown_to_users:
             return True
 
-    inherits_address = (
-        address_reused or context.shared(Infrastructure).desired.replace or _has_managed_balancer(context)
-    )
+    inherits_address = address_reused or context.shared(Infrastructure).desired.replace or has_managed_balancer(context)
     return inherits_address and any(step.starts_pods for step in started)
 
 
-def _has_managed_balancer(context: RestoreContext) -> bool:
+def has_managed_balancer(context: RestoreContext) -> bool:
     """Return whether the new cluster's cloud controller takes over the load balancer as soon as it starts."""
     return any(balancer.service_uid for balancer in context.shared(Infrastructure).desired.balancers)

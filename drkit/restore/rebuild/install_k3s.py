@@ -124,6 +124,14 @@ if [ -f "$policy" ] && selinuxenabled; then semodule -i "$policy" && restorecon 
 k3s --version >&2
 """
 
+# The installer's script ends the containers, which outlive k3s. $1: the unit of k3s.
+_DISABLE_SCRIPT = """
+[ -e /etc/rancher/node/password ] || exit 0
+systemctl disable --quiet --now "$1" || exit 1
+if command -v k3s-killall.sh >/dev/null; then k3s-killall.sh >/dev/null 2>&1; fi
+! systemctl is-active --quiet "$1"
+"""
+
 _UNIT_FOUND = "drkit: unit"
 # $1: the unit.
 _DETECT_K3S_SCRIPT = f"""
@@ -395,6 +403,11 @@ def remove_skip_files(node: Node, settings: k3s.K3sSettings, text: bytes) -> Non
 def enable_k3s(node: Node, role: Role) -> None:
     """Enable and start the k3s service without waiting for it, or raise ``RestoreFailed``."""
     enable_unit(node, UNITS[role])
+
+
+def disable_k3s(node: Node, role: Role) -> None:
+    """Stop k3s and its containers on a node that drkit cannot power off, and keep it from starting at the next boot."""
+    run_script(node, _DISABLE_SCRIPT, UNITS[role], deadline=_START_SECONDS)
 
 
 def enable_unit(node: Node, unit: str) -> None:

@@ -40,17 +40,8 @@ from drkit.target.ready_nodes import NODE_READY_SECONDS, wait_for_nodes
 _log = logging.getLogger(__name__)
 
 _REMOVAL_SECONDS: Final = 300.0
-_STOP_SECONDS: Final = 300.0
 _ATTACHMENTS: Final = "/apis/storage.k8s.io/v1/volumeattachments"
 _NO_FINALIZERS: Final = {"metadata": {"finalizers": None}}
-
-# The installer's script ends the containers, which outlive k3s. $1: the unit of k3s.
-_SHUT_OUT_SCRIPT: Final = """
-[ -e /etc/rancher/node/password ] || exit 0
-systemctl disable --quiet --now "$1" || exit 1
-if command -v k3s-killall.sh >/dev/null; then k3s-killall.sh >/dev/null 2>&1; fi
-! systemctl is-active --quiet "$1"
-"""
 
 
 def repair_of(context: RestoreContext) -> Repair:
@@ -109,7 +100,7 @@ class FenceNodes(Step):
                 call.note(f"{node.name} is powered off or deleted")
             elif _answers(context, node):
                 connection = context.shared(TargetMachines).existing_node(node)
-                install_k3s.run_script(connection, _SHUT_OUT_SCRIPT, UNITS[node.role], deadline=_STOP_SECONDS)
+                install_k3s.disable_k3s(connection, node.role)
                 call.note(f"k3s is stopped and disabled on {node.name}, which keeps its files")
             else:
                 call.warn(f"{node.name} could not be reached; reinstall it before you use it again")

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from drkit.cluster.sql.redaction import public_reason
 from drkit.cluster.sql.session import quote_literal, try_statement
 from drkit.common.errors import PreflightFailed, VerificationFailed
-from drkit.common.findings import Finding, Severity
+from drkit.common.findings import Finding
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import PsycopgSession
@@ -61,9 +61,10 @@ def check_roles(call: VerifyCall, major: int) -> list[Finding]:
         return [finding.message for finding in verify_roles(call, version)]
 
     problems = _new_problems(find_problems, current=roles_major(call), upgraded=major)
-    logins = describe_md5_passwords(read_globals(call.vault, call.entry), major)
+    for warning in describe_md5_passwords(read_globals(call.vault, call.entry), major):
+        call.reporter.warn(warning)
 
-    return [*problems, *(Finding(severity=Severity.WARNING, message=login) for login in logins)]
+    return problems
 
 
 def _new_problems(find_problems: Callable[[int], list[str]], *, current: int, upgraded: int) -> list[Finding]:

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
@@ -218,6 +218,9 @@ class MergeFiles(_ClaimStep, OpeningStep):
     action = "merge-files"
     loads_source = True
 
+    updates_own_files: ClassVar[bool] = False
+    """This restore has filled the volume and has read it back, and no pod has run on it since."""
+
     paths: tuple[str, ...] = ()
     """The files and directories to restore, from the volume's root. Empty for all files."""
     clear: tuple[str, ...] = ()
@@ -301,7 +304,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
     def preferred_side(self, call: StepCall, directory: VolumeDirectory) -> str:  # noqa: ARG002 - a subclass needs it
         """Return which version of a file wins if they differ. With an empty string, the agent refuses such a file."""
         request = call.context.request
-        is_protected = request.policies.existing_data is ExistingData.PROTECT
+        is_protected = request.policies.existing_data is ExistingData.PROTECT and not self.updates_own_files
         return request.volumes if is_protected else FROM_BACKUP
 
     @contextmanager
@@ -371,9 +374,18 @@ class MergeFiles(_ClaimStep, OpeningStep):
             exclude=self._exclusions(call),
             clear=list(self.clear),
             prefer=prefer,
-            exact=call.context.plan.deletes_added and not self._is_partly_saved(call),
+            exact=self.updates_own_files or (call.context.plan.deletes_added and not self._is_partly_saved(call)),
+            earlier_archive=self._earlier_archive(call),
             saved_at=saved_at if saved.is_required else None,
         )
+
+    def _earlier_archive(self, call: StepCall) -> dict[str, object] | None:
+        """Return the archive from which this restore has filled the volume, if it is in the same repository."""
+        if not self.updates_own_files or call.is_retry:
+            return None
+
+        entries = call.context.sources.usable(self.source)
+        return next((archive_arguments(entry) for entry in entries if entry.vault == call.source.vault), None)
 
     def _is_partly_saved(self, call: StepCall) -> bool:
         entry = call.context.shared(SavedState).entries.get(self.source)

@@ -12,10 +12,12 @@ and no application would get what is restored there. So nothing at or below such
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from os.path import basename
 from pathlib import Path
 from typing import NamedTuple
@@ -75,6 +77,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     clear: Sequence[str],
     prefer: str,
     exact: bool,
+    earlier_archive: Mapping[str, str] | None,
     saved_at: int | None,
 ) -> Fields:
     """Restore and verify the files under the paths, and return the fields of ``RestoredFiles``.
@@ -85,6 +88,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         clear: those of ``leave_out`` that are emptied all the same.
         prefer: the side that wins if files differ: ``backup`` or ``existing``. If it is empty, they are refused.
         exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
+        earlier_archive: the one that the volume was just filled from. A file that is the same in both is not read.
         saved_at: when the save of the volume began, in nanoseconds since 1970. What that save does not have is neither
             replaced nor deleted. None if nothing has to be saved.
     """
@@ -95,7 +99,11 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         cleared = _list_cleared(clear, others=[*mounts, *set(leave_out).difference(clear)])
         leave_out = [*leave_out, *mounts]
         walk = Walk(repository.controller, [*exclude, *map(as_pattern, leave_out)])
-        sides = _read_sides(stored, paths, leave_out, walk, compares_content=True)
+
+        known = {}
+        if earlier_archive:
+            known = _list_contents(opened.archive(earlier_archive["archive"], earlier_archive["archive_id"]))
+        sides = _read_sides(stored, paths, leave_out, walk, needs_reading=partial(_differs_from, known))
 
         excluded = []
         if prefer == "backup":
@@ -161,7 +169,7 @@ def find_conflicts(
 
     with repository.open() as opened:
         walk = Walk(repository.controller, list(map(as_pattern, leave_out)))
-        sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk, compares_content=False)
+        sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk, needs_reading=lambda *_: False)
 
     writes, stale_logs = select_changes(sides, prefer="backup")
     return {
@@ -191,8 +199,25 @@ def _describe_covered(
     return [f"not restored, because something is mounted there: {format_names(covered)}"] if covered else []
 
 
+def _list_contents(archive: VolumeArchive) -> dict[str, bytes]:
+    return {item.path: _digest(chunks) for item, chunks in archive.contents() if stat.S_ISREG(item.mode)}
+
+
+def _digest(chunks: Chunks) -> bytes:
+    return hashlib.sha256(b"".join(chunk.id for chunk in chunks)).digest()
+
+
+def _differs_from(known: Mapping[str, bytes], item: Item, chunks: Chunks) -> bool:
+    return item.path not in known or known[item.path] != _digest(chunks)
+
+
 def _read_sides(
-    archive: VolumeArchive, paths: Sequence[str], leave_out: Sequence[str], walk: Walk, *, compares_content: bool
+    archive: VolumeArchive,
+    paths: Sequence[str],
+    leave_out: Sequence[str],
+    walk: Walk,
+    *,
+    needs_reading: Callable[[Item, Chunks], bool],
 ) -> Sides:
     is_requested = selection(paths)
     # Any requested path may turn out to be a database or a log, so the files that would go with it are read too.
@@ -203,7 +228,7 @@ def _read_sides(
     for item, chunks in archive.contents():
         is_selected = is_requested(item.path) or item.path in companions
         if is_selected and not is_below(item.path, leave_out):
-            _add_item(sides, archive, item, chunks, compares_content=compares_content)
+            _add_item(sides, archive, item, chunks, compares_content=needs_reading(item, chunks))
             first_chunks[item.path] = chunks[:1]
 
     for name in (*paths, *companions):

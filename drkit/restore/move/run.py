@@ -1,0 +1,59 @@
+"""Offer a move, and start it. It is a rebuild with further steps, and is resumed like one."""
+
+from functools import partial
+
+from drkit.backup.run import BackupRequest, backup
+from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.views.nodes import NodeView
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.progress import Confirm, Reporter
+from drkit.config.model import Config
+from drkit.restore.assess_plan import require_ready
+from drkit.restore.attempt import start_attempt
+from drkit.restore.move.old_cluster import moving
+from drkit.restore.prepare import prepare
+from drkit.restore.report import RestoreReport
+from drkit.steps.policies import Operation
+from drkit.steps.request import RestoreRequest
+from drkit.vault.site import Site
+
+MOVE_CONSEQUENCE = (
+    "the cluster is alive, so this moves it: it serves while the new one is built, its applications stop for a final"
+    " backup, and then it is shut down; no write is lost"
+)
+
+
+def can_move(config: Config, request: RestoreRequest) -> bool:
+    """Return whether a request for a rebuild wants the newest state of a cluster whose nodes are all ready."""
+    if request.has_plan_options or request.give_up:
+        return False
+
+    try:
+        api = connect_cluster(config.cluster, FAIL_FAST_LIMITS)
+        return api is not None and all(node.ready for node in NodeView.read_all(api))
+    except DrkitError:
+        return False
+
+
+def move_cluster(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:
+    """Back up the live cluster, and move it to the request's target.
+
+    Raises:
+        PreflightFailed: the backup is incomplete, or the move was refused. The old cluster was not changed.
+        DrkitError: a step failed. Unless the old cluster was being shut down, it serves again.
+    """
+    confirm(MOVE_CONSEQUENCE)
+
+    first = backup(site, BackupRequest(), confirm, reporter)
+    if first.has_failures:
+        raise PreflightFailed(
+            "the backup is incomplete, so a move would lose data", "fix the errors above: drkit check"
+        )
+
+    preparation = prepare(site, request.replace(point=first.id), Operation.MOVE, reporter)
+    backups = preparation.backups
+    require_ready(backups, preparation.plan)
+
+    with start_attempt(backups, request.target) as attempt:
+        return attempt.execute(preparation.plan, partial(moving, site, backups))
