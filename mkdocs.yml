@@ -48,6 +48,7 @@ nav:
       - The recovery key: guides/recovery-key.md
   - Restore:
       - A namespace, file or database: guides/undo.md
+      - Lost nodes: guides/repair.md
       - A cluster: guides/restore.md
       - Disks and services of nodes: guides/host.md
       - Public names and DNS: guides/public-names.md

@@ -11,6 +11,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, NODES, PODS, SECRETS
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.views.nodes import NodeView
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.cluster.workloads.claims import VOLUMES, affinity_hostnames, claim_key
 from drkit.common.errors import PreflightFailed, RestoreFailed
@@ -312,6 +313,10 @@ class FinishNodes(Step):
 
         for machine in context.plan.machines:
             name = node_names[machine.name]
+            if machine.role == "server":  # backups find the k3s servers by this label, which k3s sets last
+                is_labeled = partial(_check_role_label, api, name)
+                wait_for(f"the role of {name}", is_labeled, seconds=NODE_READY_SECONDS, error=RestoreFailed)
+
             cluster_api.set_labels(api, name, context.shared(NodeSetups).for_node(machine.name).labels)
             api.patch(
                 NODES.object_path("", name), {"metadata": {"annotations": {REPLACES_ANNOTATION: machine.old_node}}}
@@ -325,6 +330,11 @@ class FinishNodes(Step):
         for created in machines.created.values():
             if gone := sorted(set(created.old_addresses) - {*created.node.addresses, created.server.address}):
                 call.reissue("DNS records", f"replace {', '.join(gone)} with {created.server.address}")
+
+
+def _check_role_label(api: KubeApi, name: str) -> None:
+    if not NodeView.of(api.get(NODES.object_path("", name))).is_server:
+        raise NotReady
 
 
 class ReplaceInstances(Step):

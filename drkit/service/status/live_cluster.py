@@ -28,6 +28,7 @@ from drkit.target.gate.admission_policy import read_gate
 
 _HEALTH_LIMITS = replace(FAIL_FAST_LIMITS, connect_seconds=2.5)
 """One lost packet, which TCP repeats after a second, must not look like a dead cluster."""
+_REPAIR_COMMAND = "drkit restore  # looks at every node, and asks before it changes anything"
 _MAX_NAMES = 3
 
 _log = logging.getLogger(__name__)
@@ -119,6 +120,3 @@ def _check_new_storage(api: KubeApi, config: Config) -> Iterator[Finding]:
     if new_storage:
         names = join_truncated([f"{ref.name} in {ref.namespace}" for ref in new_storage], _MAX_NAMES)
         yield risk(NEW_STORAGE, f"in use since the last backup, and perhaps with older files: {names}", "drkit backup")
-
-
-_REPAIR_COMMAND = "drkit restore  # looks at every node, and asks before it changes anything"

@@ -36,7 +36,7 @@ from drkit.restore.repair.run import (
 from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.undo.run import undo
 from drkit.setup.adoption.adopt_cluster import protect_again
-from drkit.setup.adoption.switch_config import API_SERVER_NAME, install_key_on_spares
+from drkit.setup.adoption.switch_config import API_SERVER_NAME, adoption_directory, as_setting, install_key_on_spares
 from drkit.steps.base import RestorePlan
 from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
@@ -126,7 +126,7 @@ def _switch_nodes(file: Path, history: RestoreHistory) -> None:
 
     machines = CreatedMachine.all_of(history)
     lost_hosts = {host for node in repair.lost for host in (node.name, node.address, *node.ips)}
-    directory = file.parent / "adopted" / f"{file.stem}-{history.restore_id}"
+    directory = adoption_directory(file, history.restore_id)
     changes: dict[KeyPath, Any] = {}
 
     for key, role in (("servers", "server"), ("agents", "agent")):
@@ -140,7 +140,7 @@ def _switch_nodes(file: Path, history: RestoreHistory) -> None:
 
     if machines:
         ssh = write_host_keys(directory / "known_hosts", config, history)
-        changes["cluster", "ssh", "known_hosts"] = str(ssh.known_hosts)
+        changes["cluster", "ssh", "known_hosts"] = as_setting(ssh.known_hosts, file)
         install_key_on_spares(config, history, ssh)
         changes |= _without_used_spares(config, history)
 
@@ -149,7 +149,7 @@ def _switch_nodes(file: Path, history: RestoreHistory) -> None:
 
     server = repair.server.address if repair.server else next(iter(machines.values())).server.address
     if kubeconfig := _redirect_kubeconfig(cluster.kubeconfig, lost_hosts, server, directory):
-        changes["cluster", "kubeconfig"] = str(kubeconfig)
+        changes["cluster", "kubeconfig"] = as_setting(kubeconfig, file)
 
     loader.update_config(file, changes)
 

@@ -64,7 +64,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
             _previous_settings(file, history.restore_id).write(list(previous.items()))
             loader.update_config(file, changes)
 
-        follow_lost_databases(file, history, _adoption_directory(file, history.restore_id))
+        follow_lost_databases(file, history, adoption_directory(file, history.restore_id))
 
 
 def revert_config(file: Path, restore_id: str) -> bool:
@@ -100,13 +100,23 @@ def install_key_on_spares(config: Config, history: RestoreHistory, ssh: SshConfi
                 node.install_key()
 
 
-def _adoption_directory(file: Path, restore_id: str) -> Path:
+def as_setting(value: object, file: Path) -> object:
+    """Return a path as text, relative to ``drkit.yaml`` if it is below that directory. Leave other values alone."""
+    if not isinstance(value, Path):
+        return value
+    if value.is_relative_to(file.parent):
+        return str(value.relative_to(file.parent))
+    return str(value)
+
+
+def adoption_directory(file: Path, restore_id: str) -> Path:
+    """Return the directory for the host keys and the kubeconfig that a restore adds to a configuration."""
     return file.parent / "adopted" / f"{file.stem}-{restore_id}"
 
 
 def _previous_settings(file: Path, restore_id: str) -> StateFile[list[tuple[KeyPath, Any]]]:
     """Return the record of each changed setting with its earlier value, which is None if it was not set."""
-    path = _adoption_directory(file, restore_id) / "previous.json"
+    path = adoption_directory(file, restore_id) / "previous.json"
     return StateFile(path, list[tuple[KeyPath, Any]], default=[])
 
 
@@ -118,7 +128,7 @@ class _Switch:
         self._config = config
         self._history = history
 
-        self._directory = _adoption_directory(file, history.restore_id)
+        self._directory = adoption_directory(file, history.restore_id)
         self._machines = CreatedMachine.all_of(history)
         self._first_server = next(iter(self._machines.values())).server
 
@@ -130,7 +140,7 @@ class _Switch:
         node = connect_node(self._first_server.name, self._first_server.address, ssh)
         node.run(["true"], deadline=_LOGIN_SECONDS)
 
-        login = {key: self._as_setting(value) for key, value in ssh if value is not None}
+        login = {key: as_setting(value, self._file) for key, value in ssh if value is not None}
         changes: dict[KeyPath, Any] = {
             ("cluster", "servers"): list_machines(self._history, "server"),
             # Agents are listed although the API knows them. It reports their addresses in the private network, and the
@@ -138,7 +148,7 @@ class _Switch:
             ("cluster", "agents"): list_machines(self._history, "agent") or None,
             ("cluster", "etcd"): list_machines(self._history, "etcd") or None,
             ("cluster", "ssh"): login,
-            ("cluster", "kubeconfig"): self._as_setting(self._choose_kubeconfig(ssh)),
+            ("cluster", "kubeconfig"): as_setting(self._choose_kubeconfig(ssh), self._file),
             ("cluster", "restored_by"): self._history.restore_id,
             ("cluster", "uid"): None,  # the adoption asks the new cluster next
         }
@@ -149,14 +159,6 @@ class _Switch:
             changes["targets", name, "ssh"] = login
 
         return changes | self._drill_changes()
-
-    def _as_setting(self, value: object) -> object:
-        """Return a path as text, relative to ``drkit.yaml`` if it is below that directory. Leave other values alone."""
-        if not isinstance(value, Path):
-            return value
-        if value.is_relative_to(self._file.parent):
-            return str(value.relative_to(self._file.parent))
-        return str(value)
 
     def _choose_kubeconfig(self, ssh: SshConfig) -> Path | str | None:
         """Return the new ``cluster.kubeconfig``.

@@ -111,6 +111,34 @@ def test_files_of_a_dumped_database_are_stored_but_not_restored(site: VolumeSite
     assert (contents(site.root)["17/main/PG_VERSION"], site.steps.texts("warning")) == (b"18", [])
 
 
+def test_files_of_a_broken_server_are_removed_and_its_directory_stays(site: VolumeSite) -> None:
+    (site.root / "mysql").mkdir()
+    (site.root / "mysql/ibdata1").write_text("rows")
+    (site.root / "upload").write_text("photo")
+    site.back_up()
+
+    site.run(MergeFiles(claim=NAME, source=SOURCE, leave_out=("mysql",), clear=("mysql",)), no_save=True)
+
+    assert contents(site.root) == {"upload": b"photo"}
+    assert (site.root / "mysql").is_dir()
+
+
+def test_growth_that_does_not_fit_is_refused_before_it_fills_the_vault(site: VolumeSite) -> None:
+    disk = site.directory / "disk"
+    disk.mkdir()
+
+    with mounted(disk, "-t", "tmpfs", "-o", "size=64m", "none"):
+        site.configure({"url": str(disk / "vault")})
+        site.back_up()
+
+        (site.root / "film").write_bytes(b"x" * 300_000_000)
+        with pytest.raises(BackupFailed, match="of new data, but vault cluster has room for"):
+            site.back_up()
+
+        (site.root / "film").unlink()
+        assert site.back_up().ok
+
+
 def test_new_volume_that_does_not_fit_is_refused_before_it_fills_the_vault(site: VolumeSite) -> None:
     disk = site.directory / "disk"
     disk.mkdir()

@@ -129,16 +129,23 @@ def immutable(path: Path) -> Iterator[None]:
         subprocess.run(["chattr", "-i", path], check=True)
 
 
-def test_damaged_archive_leaves_every_file(site: VolumeSite) -> None:
-    (site.root / "large").write_bytes(os.urandom(1_000_000))
-    change_after_backup(site)
-    (site.root / "large").unlink()
-    live = contents(site.root)
+def test_damaged_chunk_costs_one_file_until_the_next_backup(site: VolumeSite) -> None:
+    large = os.urandom(1_000_000)
+    (site.root / "large").write_bytes(large)
+    (site.root / "small").write_text("intact")
+    site.back_up()
     site.damage_data()
-    with pytest.raises(VerificationFailed, match="is damaged") as raised:
-        site.merge(volumes="backup")
-    assert raised.value.unreadable, "another vault's archive can be tried"
-    assert contents(site.root) == live
+
+    with pytest.raises(VerificationFailed, match="has lost data of large"):
+        site.verify()
+
+    site.lose_files()
+    site.merge(volumes="backup")
+    assert contents(site.root) == {"small": b"intact"}
+
+    (site.root / "large").write_bytes(large)
+    assert "stored again what was damaged in the vault: large" in site.back_up().details["warnings"][0]
+    assert (site.extract() / "large").read_bytes() == large
 
 
 def test_files_that_a_crash_has_replaced_stay_until_a_restore_succeeds(site: VolumeSite) -> None:
