@@ -7,7 +7,7 @@ one to the same journal. The report is rebuilt from the entire journal at the en
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 
@@ -227,7 +227,7 @@ def _with_final_points(plan: RestorePlan, history: RestoreHistory) -> Iterator[P
 
     for planned in plan.sources:
         point = final_points.get(planned.source)
-        yield planned.replace(point=point, age=0) if point else planned
+        yield replace(planned, point=point, age=0) if point else planned
 
 
 def _loaded_sources(plan: RestorePlan, history: RestoreHistory) -> Iterator[str]:

@@ -51,7 +51,7 @@ def test_old_cluster_serves_again_after_a_failed_move(owner: Site, network: Holl
 
     with owner.start(*MOVE) as running:
         until(lambda: "Running" not in old.run("k3s kubectl get pods --namespace=shop"), seconds=600, every=0.5)
-        new.run(f"mount -o bind,ro {STORAGE} {STORAGE}")
+        new.run(f"volume=$(echo {STORAGE}/*_shop_data); rm -r $volume; touch $volume")
         _, errors = running.communicate()
 
     assert "the old cluster serves again" in errors
