@@ -17,6 +17,7 @@ from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.load.temporary_role import LoadRole
 from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, start_server, verify_deep
+from tests.support.stages import variants
 
 pytestmark = pytest.mark.slow
 
@@ -134,7 +135,7 @@ def _schema(server: CaseServer) -> str:
     return re.sub(r"\\(un)?restrict .*", "", subprocess.check_output(argv, text=True))
 
 
-@pytest.mark.parametrize("attack", ATTACKS)
+@pytest.mark.parametrize("attack", variants(ATTACKS, main=list(ATTACKS)[::3]))
 def test_load_runs_expressions_without_privileges(source: CaseServer, target: CaseServer, attack: str) -> None:
     target.create(options="owner shop")
     _assert_attack_fails(source, target, attack, route="pod")
@@ -166,7 +167,7 @@ def test_overloaded_function_cannot_give_a_literal_a_domain(source: CaseServer, 
     assert _privileges_of_traps(target) == {"f"}
 
 
-@pytest.mark.parametrize("case", NEED_A_SUPERUSER)
+@pytest.mark.parametrize("case", variants(NEED_A_SUPERUSER, main=list(NEED_A_SUPERUSER)[::4]))
 def test_objects_that_need_a_superuser_are_restored(source: CaseServer, target: CaseServer, case: str) -> None:
     _create(source, f"reset role; {NEED_A_SUPERUSER[case]}")
     assert back_up(source.access()).restore(target.access()).refused == []
@@ -190,7 +191,7 @@ def test_check_needs_no_function_of_the_owner(source: CaseServer, target: CaseSe
     assert verify_deep(backup).refused == ()
 
 
-@pytest.mark.parametrize("action", PREPARATIONS)
+@pytest.mark.parametrize("action", variants(PREPARATIONS, main=list(PREPARATIONS)[::3]))
 def test_code_cannot_prepare_an_attack_on_later_statements(source: CaseServer, target: CaseServer, action: str) -> None:
     early = """create table a_first (id int) partition by range ((id + trap()));
         create function public.now() returns timestamptz language sql as 'select pg_catalog.now()';"""

@@ -173,22 +173,27 @@ def _find_damage(
 
     if conditions <= {NodeCondition.LOST}:
         raise ClusterIsLost("no node of the cluster answers", "rebuild it: drkit restore --to new-cluster")
-    if NodeCondition.STOPPED in conditions and not is_chosen:
+
+    # Starting a worker helps only if it finds an API server.
+    startable = nodes if has_api else servers
+    if not is_chosen and any(node.condition is NodeCondition.STOPPED for node in startable):
         return Damage.STOPPED
-    if not surviving_servers:
-        return Damage.DATASTORE
 
     has_embedded_etcd = datastore is DatastoreType.EMBEDDED_ETCD
+    has_only_datastore = len(servers) == 1 and (has_embedded_etcd or datastore is DatastoreType.SQLITE)
+    if not surviving_servers or (has_only_datastore and not has_api):
+        return Damage.DATASTORE
+
     has_lost_quorum = has_embedded_etcd and len(surviving_servers) <= len(servers) // 2
     if has_lost_quorum and len(surviving_servers) == 1:
         return Damage.QUORUM
 
     if has_api and not has_lost_quorum:
-        return Damage.NODES if NodeCondition.LOST in conditions else _refuse_unready(nodes)
+        if NodeCondition.LOST in conditions:
+            return Damage.NODES
 
-    has_own_datastore = has_embedded_etcd or datastore is DatastoreType.SQLITE
-    if len(servers) == 1 and has_own_datastore:
-        return Damage.DATASTORE
+        _refuse_unready(nodes)
+        return None
 
     raise PreflightFailed(
         f"k3s runs on {', '.join(node.name for node in surviving_servers)}, but the cluster has no working datastore",

@@ -261,7 +261,7 @@ def _keep_images(call: StepCall, api: KubeApi, containers: Sequence[StartedConta
 
 def with_images(pod_spec: Object, images: Mapping[str, str]) -> Object | None:
     """Return the lists of a pod's containers with these images, by container name; None if nothing changes."""
-    before = {key: pod_spec[key] for key in ("initContainers", "containers") if key in pod_spec}
+    before: Object = {key: pod_spec[key] for key in ("initContainers", "containers") if key in pod_spec}
     after = {
         key: [{**container, "image": images.get(container["name"], container["image"])} for container in containers]
         for key, containers in before.items()

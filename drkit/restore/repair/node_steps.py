@@ -91,7 +91,10 @@ class FenceNodes(Step):
         context = call.context
         repair = repair_of(context)
         if repair.has_api:
-            admin_api(call)  # waits for the lease of a drill, which may have cut the power on purpose
+            # This waits for the lease of a drill, which may have cut the power on purpose.
+            ready = {node.name for node in NodeView.read_all(admin_api(call)) if node.ready}
+            if (returned := [node.name for node in repair.lost if node.name in ready]) and not context.request.nodes:
+                raise PreflightFailed(f"{', '.join(returned)} is back, so nothing was changed", explains_resume=True)
 
         infrastructure = context.shared(Infrastructure)
         off = {status.name for status in infrastructure.provider.fence(infrastructure.desired) if status.off}

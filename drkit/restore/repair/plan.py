@@ -119,8 +119,8 @@ def _choose_machines(draft: PlanDraft, repair: Repair) -> list[PlannedMachine]:
     machines = [
         PlannedMachine(name=name, role=node.role, old_node=node.name) for name, node in zip(names, lost, strict=False)
     ]
-    has_server = any(node.role == "server" for node in (*repair.survivors, *machines))
-    if not has_server:
+    roles = [node.role for node in repair.survivors] + [machine.role for machine in machines]
+    if "server" not in roles:
         raise PreflightFailed(
             f"{lost[0].name} must be replaced, and there is no machine for that",
             "name a spare machine: drkit init --spare ADDRESS",

@@ -9,15 +9,18 @@ from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
+from drkit.backup.prune.run import RESUME_PERIOD
 from drkit.cluster.kube.api import KubeApi, list_if_served
 from drkit.cluster.kube.resources import CLAIMS
 from drkit.cluster.workloads.claims import VOLUMES
 from drkit.common import state
-from drkit.common.errors import NoSuchPoint
+from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import format_age
 from drkit.common.values import Value
+from drkit.common.waiting import poll
 from drkit.config.model import Config
+from drkit.config.sections import LIVE_TARGET
 from drkit.restore.assess_plan import require_ready
 from drkit.restore.attempt import start_attempt
 from drkit.restore.open_backups import Backups
@@ -28,6 +31,7 @@ from drkit.restore.rebuild.node_steps import RestoreDatastore
 from drkit.restore.repair.examine import diagnose, examine_cluster
 from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
 from drkit.restore.repair.newer_state import saving_workers
+from drkit.restore.repair.node_steps import KeepServer, RemoveNodes
 from drkit.restore.repair.plan import choose_target, plan_repair
 from drkit.restore.report import RestoreReport
 from drkit.restore.request_checks import get_target
@@ -50,6 +54,7 @@ from drkit.vault.site import Site
 _CLUSTER_KINDS = ("topology", "server-files", "datastore")
 _DATA_KINDS = ("volumes", "command", "database")
 _HOURS_PER_MONTH = 730
+_STARTING_SECONDS = 60.0
 
 
 class RepairProposal(Value):
@@ -93,9 +98,15 @@ def propose_repair(backups: Backups, request: RestoreRequest) -> RepairProposal:
             repair = repair.replace(data=data)
 
     plan = _plan(backups, request, repair, newest)
+    actions = list(_describe_actions(plan, repair))
+
+    examined_nodes = {node.name: node for node in (*examined.nodes, *repair.nodes)}
+    if left_out := [node.name for node in examined.nodes if node.is_lost and node not in repair.nodes]:
+        actions.append(f"leave {', '.join(left_out)} to the next drkit restore")
+
     return RepairProposal(
-        nodes=repair.nodes,
-        actions=tuple(_describe_actions(plan, repair)),
+        nodes=tuple(examined_nodes.values()),
+        actions=tuple(actions),
         losses=tuple(_describe_losses(repair, newest)),
         cost=_describe_cost(backups, plan),
         plan=plan,
@@ -208,6 +219,34 @@ def _describe_cost(backups: Backups, plan: RestorePlan) -> str:
     return f"at most {monthly} a month; a machine that is powered off costs as much until you delete it"
 
 
+def require_still_broken(backups: Backups, plan: RestorePlan) -> None:
+    """Look again once the user has agreed. A k3s server that runs gets a minute, because it may only be starting.
+
+    Raises:
+        PreflightFailed: the API server or a lost node is back.
+    """
+    repair = plan.survey.repair
+    if repair is None or plan.request.nodes:
+        return
+
+    lost = {node.name for node in repair.lost}
+
+    def find_returned() -> list[str]:
+        with ExitStack() as stack:
+            context = backups.context(plan, stack)
+            examined = examine_cluster(backups.config, context.topology, stack)
+
+        returned = [node.name for node in examined.nodes if node.name in lost and not node.is_lost]
+        is_api_back = examined.api is not None and repair.damage in {Damage.DATASTORE, Damage.QUORUM}
+        return ["the API server"] if is_api_back else returned
+
+    with backups.reporter.task("looking at the nodes again"):
+        returned = poll(find_returned, seconds=_STARTING_SECONDS if plan.steps_of(KeepServer) else 0, interval=5)
+
+    if returned:
+        raise PreflightFailed(f"{', '.join(returned)} is back, so nothing was changed", "run drkit restore again")
+
+
 def run_repair(site: Site, backups: Backups, plan: RestorePlan, *, resumed: str = "") -> RestoreReport:
     """Run the remaining steps of a new repair, or of the one with the id ``resumed``."""
     if not resumed:
@@ -219,11 +258,21 @@ def run_repair(site: Site, backups: Backups, plan: RestorePlan, *, resumed: str 
 
 
 def find_unfinished_repair(config: Config) -> RestoreSummary | None:
-    """Return the last repair that was started on this machine, unless it has ended with a backup."""
-    repairs = read_previous(config, REPAIR_JOURNALS, strict=True)
-    is_unfinished = bool(repairs) and repairs[0].restore_id != last_finished_repair(config).read()
+    """Return the last repair that was started on this machine, unless it has ended with a backup.
 
-    return repairs[0] if is_unfinished else None
+    One that has changed nothing is not continued, nor an old one that has not reached the cluster: what it has found
+    may no longer be true.
+    """
+    repair = next(iter(read_previous(config, REPAIR_JOURNALS, strict=True)), None)
+    if repair is None or repair.restore_id == last_finished_repair(config).read():
+        return None
+
+    is_recent = repair.last_active is not None and datetime.now(UTC) - repair.last_active < RESUME_PERIOD
+    has_removed_nodes = RemoveNodes.action in repair.completed_steps
+    has_set_datastore_aside = repair.plan.target == LIVE_TARGET and bool(repair.plan.machines)
+    has_begun = bool(repair.completed_steps) or has_set_datastore_aside
+
+    return repair if has_removed_nodes or (has_begun and is_recent) else None
 
 
 def last_finished_repair(config: Config) -> StateFile[str]:

@@ -14,7 +14,7 @@ from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.restore.open_backups import Backups
-from drkit.restore.undo.points import backups_of_source
+from drkit.restore.resolve_request import backups_of_source
 from drkit.sources.commands.workload_pod import find_workloads
 from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
@@ -41,7 +41,7 @@ def find_broken_servers(backups: Backups, context: RestoreContext, failed_dumps:
         if location and location.server:
             loads_by_server.setdefault(location.server, []).append(step)
 
-    broken = {}
+    broken: dict[str, str] = {}
     for server, loads in loads_by_server.items():
         if reason := _find_reason(context, server, loads, failed_dumps):
             volumes = _require_replaceable(backups, context, server, loads, reason)

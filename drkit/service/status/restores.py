@@ -16,6 +16,7 @@ from drkit.restore.previous_runs import find_unadopted
 from drkit.restore.report import RestoreReport
 from drkit.service.status.facts import RestoreFacts, StatusFacts
 from drkit.service.status.findings import note, risk
+from drkit.steps.policies import Operation
 
 
 def read_restores(config: Config) -> tuple[RestoreFacts, ...]:
@@ -51,7 +52,8 @@ def read_latest_restores(
             if report is None or report.request.expires:  # a rehearsal counts only once it is judged
                 continue
 
-            if report.cluster == cluster and counts(report):
+            is_repair = report.request.operation is Operation.REPAIR  # an unfinished one shows in the nodes or the gate
+            if report.cluster == cluster and counts(report) and not is_repair:
                 restores.append(_describe_restore(report))
                 break
 

@@ -31,6 +31,7 @@ from drkit.restore.repair.run import (
     find_unfinished_repair,
     last_finished_repair,
     propose_repair,
+    require_still_broken,
     run_repair,
 )
 from drkit.restore.report import RestoreReport, build_report
@@ -38,6 +39,7 @@ from drkit.restore.undo.run import undo
 from drkit.setup.adoption.adopt_cluster import protect_again
 from drkit.setup.adoption.switch_config import API_SERVER_NAME, adoption_directory, as_setting, install_key_on_spares
 from drkit.steps.base import RestorePlan
+from drkit.steps.plan_contents import Role
 from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreHistory, open_journal
@@ -46,6 +48,8 @@ from drkit.target.gate.admission_policy import read_gate
 from drkit.target.machines import CreatedMachine
 from drkit.vault.borg_command import Purpose
 from drkit.vault.site import Site, open_site
+
+_ROLES: dict[str, Role] = {"servers": "server", "agents": "agent"}
 
 
 class RepairResult(Value):
@@ -85,6 +89,8 @@ def repair_cluster(
         return RepairResult(proposal=proposal)
 
     approve(proposal)
+    if not unfinished:
+        require_still_broken(backups, proposal.plan)
 
     if unfinished and unfinished.succeeded:
         history = read_restore(unfinished.path)
@@ -129,7 +135,7 @@ def _switch_nodes(file: Path, history: RestoreHistory) -> None:
     directory = adoption_directory(file, history.restore_id)
     changes: dict[KeyPath, Any] = {}
 
-    for key, role in (("servers", "server"), ("agents", "agent")):
+    for key, role in _ROLES.items():
         new = list_machines(history, role)
         taken = lost_hosts.union(machine["name"] for machine in new)
         kept = [node for node in getattr(cluster, key) if taken.isdisjoint({node.name, node.address})]

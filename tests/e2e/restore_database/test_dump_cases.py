@@ -95,6 +95,7 @@ def test_deep_verification(old_server: CaseServer, case: str) -> None:
 
 
 @both_routes
+@pytest.mark.hours
 def test_server_settings_apply_and_tablespaces_fall_back(
     old_server: CaseServer, new_server: CaseServer, route: str
 ) -> None:
@@ -210,6 +211,7 @@ def test_newer_client_programs(lab_directory: Path, monkeypatch: pytest.MonkeyPa
         assert verify_deep(backup).problems == ()
 
 
+@pytest.mark.hours
 def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create(f"{INVOICES} create unlogged table basket (id serial); insert into basket default values")
     old_server.sql("create database drkit_drill", "postgres")
@@ -244,6 +246,7 @@ def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
     assert new_server.sql("select count(*) from pg_subscription") == [(1,)]
 
 
+@pytest.mark.hours
 def test_client_in_the_staging_database_is_not_called_a_restore(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create()
     new_server.clear()
@@ -266,6 +269,7 @@ def test_server_failure_is_not_a_refused_object(old_server: CaseServer, new_serv
     assert new_server.databases() == []
 
 
+@pytest.mark.hours
 def test_exhausted_resource_is_not_a_refused_object(old_server: CaseServer, new_server: CaseServer) -> None:
     """The target allows no temporary files, and only a superuser can lift that limit."""
     on_target = f"inet_server_port() = {new_server.postgres.port}"
@@ -302,6 +306,7 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
 @pytest.mark.parametrize(
     "limit", ["cluster.sql.session.MAX_OUTPUT_BYTES", "sources.postgres.dump_format._MAX_TOC_BYTES"]
 )
+@pytest.mark.hours
 def test_errors_and_toc_are_bounded(
     old_server: CaseServer,
     new_server: CaseServer,
@@ -332,6 +337,7 @@ def test_other_roles_cannot_use_the_staging_database(old_server: CaseServer, new
 
 
 @pytest.mark.parametrize("change", ["delete from paint where amount = 1", "update paint set amount = 0"])
+@pytest.mark.hours
 def test_changed_partitions_are_detected(old_server: CaseServer, change: str) -> None:
     old_server.create(CASES["unusual_storage"])
     target = back_up(old_server.access()).target(old_server.access())
@@ -412,6 +418,7 @@ def test_single_table_is_not_committed_before_the_checksum_matches(old_server: C
 
 
 @both_routes
+@pytest.mark.hours
 def test_other_encoding(old_server: CaseServer, new_server: CaseServer, route: str) -> None:
     old_server.create(
         """create table "Maße" as select 'größer' as "Höhe" """, "template template0 encoding LATIN1 locale 'C'"

@@ -8,6 +8,7 @@ from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.api import KubeApi
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.restore.repair.examine import ClusterIsLost, ClusterState, diagnose
+from drkit.steps.plan_contents import Role
 from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair
 
 ETCD = DatastoreType.EMBEDDED_ETCD
@@ -16,7 +17,7 @@ ETCD = DatastoreType.EMBEDDED_ETCD
 def repair_of(servers: str, agents: str = "", *, chosen: str = "", datastore: DatastoreType = ETCD) -> Repair | None:
     """Each word is the condition of a node. The API server works if a k3s server is ready."""
     nodes = [
-        ExaminedNode(name=f"{role}-{number}", role=role, condition=NodeCondition(word), address="")
+        ExaminedNode(name=f"{role}-{number}", role=cast("Role", role), condition=NodeCondition(word), address="")
         for role, words in (("server", servers), ("agent", agents))
         for number, word in enumerate(words.split(), start=1)
     ]
