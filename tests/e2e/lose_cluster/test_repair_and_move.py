@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 import pytest
 from docker import DockerClient
 
-from drkit.setup.run import run_init
 from tests.e2e.lose_cluster.test_whole_life import CONFIRM
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.lab.rehearsal_story import run_init
 from tests.support.lab.world import World, open_world
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
