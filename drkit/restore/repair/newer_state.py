@@ -61,7 +61,7 @@ _LIST_SCRIPT: Final = 'for parent; do [ ! -d "$parent" ] || find "$parent" -mind
 _PRIMARY_SCRIPT: Final = """
 for volume in "$1" /var/lib/kubelet/pods/*/volumes/kubernetes.io~csi/"$2"/mount; do
     [ -f "$volume/pgdata/PG_VERSION" ] && ! [ -e "$volume/pgdata/standby.signal" ] || continue
-    { echo 00000001; ls "$volume/pgdata/pg_wal/" | grep -E '^[0-9A-F]{8}' | cut -c 1-8; } | sort | tail -n 1
+    { echo 00000001; find "$volume/pgdata/pg_wal/" -maxdepth 1 -name '0000*' -printf '%.8f\\n'; } | sort | tail -n 1
     break
 done
 """
@@ -74,10 +74,10 @@ processes() {
             -exec cat {} + 2>/dev/null
     done
 }
-kill -TERM $(processes "$@") 2>/dev/null
+processes "$@" | xargs -r kill -TERM 2>/dev/null
 for second in $(seq 60); do
     [ "$(processes "$@")" ] || exit 0
-    [ "$second" -lt 30 ] || kill -KILL $(processes "$@") 2>/dev/null
+    [ "$second" -lt 30 ] || processes "$@" | xargs -r kill -KILL 2>/dev/null
     sleep 1
 done
 echo 'some pods do not stop' >&2

@@ -28,7 +28,7 @@ _WAIT_LOG_SECONDS = 10.0
 
 
 class ComponentProcesses:
-    """The running components. The kernel terminates them if this process dies."""
+    """The running components. The kernel kills them if this process dies, because in k3s they are that process."""
 
     def __init__(self) -> None:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
@@ -42,7 +42,7 @@ class ComponentProcesses:
         """Start any program as a component. Call from the main thread."""
         log.info(f"Running {name}")
         self._running[name] = subprocess.Popen(
-            ["setpriv", "--pdeathsig", "TERM", "--", *argv],
+            ["setpriv", "--pdeathsig", "KILL", "--", *argv],
             env={**GO_RUNTIME, **os.environ, **(environment or {})},
             stdin=subprocess.DEVNULL,
             process_group=0,
