@@ -93,7 +93,8 @@ def _format_result(result: RepairResult) -> Iterator[str]:
     if result.data:
         yield from format_report(result.data, brief=not is_verbose())
 
-    yield from (f"warning: {printable(warning)}" for warning in result.nodes.warnings)
+    step_warnings = result.nodes.warnings[result.nodes.plan_warnings :]  # those of the plan were shown before it
+    yield from (f"warning: {printable(warning)}" for warning in step_warnings)
     yield from (f"update {printable(reminder)}" for reminder in result.nodes.reissue)
     for item in result.nodes.partial:
         yield f"not repaired: {printable(item.what)}: {printable(item.reason)}; {printable(item.retry)}"

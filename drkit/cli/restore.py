@@ -110,7 +110,7 @@ def restore(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Repair what is lost of the cluster. With --to, restore a cluster or databases there.
+    """Repair, rebuild or move the cluster, or restore databases.
 
     Without --to, drkit looks at every node, proposes the smallest repair, and asks.
     """

@@ -46,7 +46,7 @@ def plan_move(draft: PlanDraft) -> None:
             draft.add(RestorePhase.DATA, UpdateVolume(source=load.source, claim=load.claim, leave_out=load.leave_out))
 
 
-@dataclass
+@dataclass(kw_only=True)
 class FinalBackup:
     """How the step reaches the old cluster and the vaults. ``old_cluster.py`` provides it."""
 

@@ -80,7 +80,10 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
 
     if has_local_firewall:
         _warn_of_ipv6(draft)
-    _warn_of_own_firewall(draft, has_local_firewall=has_local_firewall)
+
+    # A repair gives a machine the firewalls of the old one, or none, if the backup has recorded that.
+    if not (draft.survey.repair and hetzner_resources(draft.topology, "servers")):
+        _warn_of_own_firewall(draft, has_local_firewall=has_local_firewall)
     _require_open_ssh_port(draft)
 
     ready = list(marked.values())

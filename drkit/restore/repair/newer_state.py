@@ -141,10 +141,8 @@ def _find_directories(context: RestoreContext, worker: ExaminedNode) -> dict[Ref
 class StartedContainer(Value):
     """A container on a worker. ``created`` is in nanoseconds since 1970."""
 
-    node: str
     namespace: str
     pod: str
-    pod_uid: str
     name: str
     image: str
     created: int
@@ -172,7 +170,7 @@ class ListContainers(Step):
             node = call.context.shared(TargetMachines).existing_node(worker)
             try:
                 listing = json.loads(install_k3s.run_script(node, "k3s crictl ps --all --output json"))
-                containers += [_parse_container(worker.name, item) for item in fields.items(listing, "containers")]
+                containers += [_parse_container(item) for item in fields.items(listing, "containers")]
             except (RestoreFailed, ValueError) as error:
                 call.warn(
                     f"cannot list the containers of {worker.name}, so an application that was upgraded since the backup"
@@ -182,15 +180,13 @@ class ListContainers(Step):
         return WorkerContainers(containers=tuple(containers))
 
 
-def _parse_container(node: str, container: Object) -> StartedContainer:
+def _parse_container(container: Object) -> StartedContainer:
     """Convert a ``Container`` of the Container Runtime Interface (k8s.io/cri-api, ``api.proto``)."""
     labels = fields.strings(container, "labels")
 
     return StartedContainer(
-        node=node,
         namespace=labels.get("io.kubernetes.pod.namespace", ""),
         pod=labels.get("io.kubernetes.pod.name", ""),
-        pod_uid=labels.get("io.kubernetes.pod.uid", ""),
         name=fields.text(container, "metadata", "name"),
         image=fields.text(container, "image", "userSpecifiedImage"),
         created=int(fields.text(container, "createdAt") or 0),
@@ -228,13 +224,12 @@ class KeepNewerState(Step):
         cluster_api.require_restored_datastore(api, backup_time)
 
         containers = [item for result in context.results_of(WorkerContainers) for item in result.containers]
-        known_pods = {pod["metadata"]["uid"] for pod in list_if_served(api, PODS.path)}
         newer = [item for item in containers if item.created > backup_time.timestamp() * 1e9]
 
         _keep_images(call, api, newer)
         _keep_volumes(call, api)
         _keep_primaries(call, api)
-        _end_unknown_pods(call, [item for item in containers if item.pod_uid not in known_pods])
+        _end_unknown_pods(call, api)
 
 
 def _keep_images(call: StepCall, api: KubeApi, containers: Sequence[StartedContainer]) -> None:
@@ -360,10 +355,14 @@ def _find_primaries(call: StepCall, api: KubeApi, claims: Iterable[Object]) -> I
                 yield fields.name(claim), int(timeline, 16)
 
 
-def _end_unknown_pods(call: StepCall, containers: Sequence[StartedContainer]) -> None:
+def _end_unknown_pods(call: StepCall, api: KubeApi) -> None:
     """End the pods that the datastore does not have. A kubelet would start their predecessors beside them."""
+    known = {pod["metadata"]["uid"] for pod in list_if_served(api, PODS.path)}
+
     for worker in repair_of(call.context).workers:
-        uids = {item.pod_uid for item in containers if item.node == worker.name}
-        if valid_uids := sorted(uid for uid in uids if re.fullmatch("[0-9a-f-]{36}", uid)):
-            node = call.context.shared(TargetMachines).existing_node(worker)
-            install_k3s.run_script(node, _END_PODS_SCRIPT, *valid_uids, deadline=_COMMAND_SECONDS)
+        node = call.context.shared(TargetMachines).existing_node(worker)
+        directories = install_k3s.run_script(node, _LIST_SCRIPT, "/var/lib/kubelet/pods")
+
+        # A static pod has a hash in the place of a UID.
+        if unknown := sorted(set(re.findall(r"(?m)/([0-9a-f-]{36})$", directories)) - known):
+            install_k3s.run_script(node, _END_PODS_SCRIPT, *unknown, deadline=_COMMAND_SECONDS)

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Collection, Iterable
 from functools import partial
+from operator import not_
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -17,7 +18,7 @@ from drkit.cluster.workloads.claims import VOLUMES, affinity_hostnames, claim_ke
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_host_port
 from drkit.common.values import Ref
-from drkit.common.waiting import NotReady, wait_for
+from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.restore.cutover.floating_ips import move_floating_ips
 from drkit.restore.rebuild import cluster_api, install_k3s
 from drkit.restore.rebuild.datastore import reset_membership, set_datastore_aside, start_all_components
@@ -41,6 +42,9 @@ from drkit.target.ready_nodes import NODE_READY_SECONDS, wait_for_nodes
 _log = logging.getLogger(__name__)
 
 _REMOVAL_SECONDS: Final = 300.0
+_ENDPOINT_SECONDS: Final = 60.0
+"""The entry of an API server expires after 15 s, and the others look every 10 s."""
+_API_ENDPOINTS: Final = "/api/v1/namespaces/default/endpoints/kubernetes"
 _ATTACHMENTS: Final = "/apis/storage.k8s.io/v1/volumeattachments"
 _NO_FINALIZERS: Final = {"metadata": {"finalizers": None}}
 
@@ -260,8 +264,12 @@ class RestartNodes(Step):
         context = call.context
         repair = repair_of(context)
 
+        api = admin_api(call)
+        _wait_until_api_has_moved(api, context)
+
         # A kubelet must not keep what it has seen of a datastore that is newer than the restored one.
         restarted = []
+        heartbeats = _read_heartbeats(api) if repair.damage is Damage.DATASTORE else {}
         for node in repair.survivors:
             connection = context.shared(TargetMachines).existing_node(node)
             has_new_server = self._point_at_living_server(call, node)
@@ -272,7 +280,16 @@ class RestartNodes(Step):
                 install_k3s.run_script(connection, 'systemctl restart --no-block "$1"', UNITS[node.role])
                 restarted.append(node.name)
 
-        wait_for_nodes(admin_api(call), restarted, NODE_READY_SECONDS)
+        wait_for_nodes(api, restarted, NODE_READY_SECONDS)
+
+        # The restored Nodes are ready even before their kubelets are back.
+        def check_reported() -> None:
+            current = _read_heartbeats(api)
+            if silent := [name for name in restarted if name in heartbeats and current.get(name) == heartbeats[name]]:
+                raise NotReady(f"{', '.join(silent)} has not reported since")
+
+        if heartbeats:
+            wait_for("the workers to rejoin", check_reported, seconds=NODE_READY_SECONDS, error=RestoreFailed)
 
     def _point_at_living_server(self, call: StepCall, node: ExaminedNode) -> bool:
         """Return whether the node's setting ``server`` has led to a lost node, now or in an earlier attempt."""
@@ -298,6 +315,26 @@ class RestartNodes(Step):
 
         _write_configuration(machines.existing_node(node), editor)
         return True
+
+
+def _wait_until_api_has_moved(api: KubeApi, context: RestoreContext) -> None:
+    """Wait until no lost address is an endpoint of the API. An agent that starts takes its k3s servers from there."""
+    repair = repair_of(context)
+    lost = {address for node in repair.lost for address in node.ips} - context.shared(TargetMachines).addresses()
+
+    def find_lost_endpoints() -> set[str]:
+        subsets = fields.items(get_if_exists(api, _API_ENDPOINTS), "subsets")
+        return lost.intersection(item["ip"] for subset in subsets for item in fields.items(subset, "addresses"))
+
+    if lost:
+        poll(find_lost_endpoints, until=not_, seconds=_ENDPOINT_SECONDS)
+
+
+def _read_heartbeats(api: KubeApi) -> dict[str, str]:
+    """Return the time at which each kubelet has last reported its node's status. It does so when it starts."""
+    nodes = list_if_served(api, NODES.path)
+
+    return {fields.name(node): fields.text(fields.condition(node, "Ready"), "lastHeartbeatTime") for node in nodes}
 
 
 class FinishNodes(Step):
@@ -332,7 +369,7 @@ class FinishNodes(Step):
 
         for created in machines.created.values():
             if gone := sorted(set(created.old_addresses) - {*created.node.addresses, created.server.address}):
-                call.reissue("DNS records", f"replace {', '.join(gone)} with {created.server.address}")
+                call.reissue("DNS records, if any", f"replace {', '.join(gone)} with {created.server.address}")
 
 
 def _check_role_label(api: KubeApi, name: str) -> None:

@@ -119,7 +119,8 @@ def adopt_after_restore(file: Path, report: RestoreReport, reporter: Reporter) -
 
 def protect_again(file: Path, reporter: Reporter) -> Iterator[Finding]:
     """Publish the configuration of a repaired cluster, and back that up. Its jobs have never stopped."""
-    return _Adoption(file, history=None, reporter=reporter).publish_and_back_up()
+    for finding in _Adoption(file, history=None, reporter=reporter).publish_and_back_up():
+        yield finding.replace(hint=finding.hint.replace(_RETRY_COMMAND, "drkit backup"))
 
 
 def _update_report(report: RestoreReport, findings: Iterable[Finding]) -> RestoreReport:

@@ -220,7 +220,8 @@ def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
     if is_original(pod.pod, plan):
         # With other sources in the plan, --allow-data-loss may have been given for one of those.
         accepts_loss = plan.accepts_further_loss and len(plan.sources) == 1
-        return "optional" if accepts_loss or plan.request.no_save else "required"
+        is_undo_without_save = plan.policies.swaps_live_data and plan.request.no_save
+        return "optional" if accepts_loss or is_undo_without_save else "required"
 
     # In a rebuilt cluster, a workload has no data unless it got a volume that outlived the old cluster.
     may_have_data = plan.mode is RestoreMode.PARTIAL or plan.request.volumes == FROM_BACKUP

@@ -305,7 +305,7 @@ class _ResourcePlanner:
     def beside_other_nodes(self, desired: DesiredResources) -> DesiredResources:
         """Give each machine exactly the firewalls and the traffic of the node that it replaces, where that is known.
 
-        drkit's own firewall would keep the other nodes out, and a load balancer needs no stand-in for a lost target.
+        drkit's own firewall would keep the other nodes out, and a load balancer gets no other target than it had.
         """
         recorded = {self._new_names[machine.name]: machine for machine in self._machines if machine.old_server}
         machines = [

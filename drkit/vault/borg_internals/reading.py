@@ -19,7 +19,6 @@ from borg.locking import LockFailed
 from borg.logger import setup_logging
 from borg.repository import Repository
 
-from drkit.vault.borg_internals.guard import skip_past_nonces
 from drkit.vault.borg_internals.items import Item
 
 MANIFEST_ID = bytes(32)
@@ -115,9 +114,13 @@ class BorgRepository:
         """Return the id that a chunk with this content has in this repository."""
         return cast("bytes", self._key.id_hash(data))
 
+    @property
+    def nonces(self) -> Any:
+        """The encryption counter, for ``guard.skip_past_nonces``."""
+        return self._key.nonce_manager
+
     def store_chunk(self, data: bytes) -> None:
         """Store a chunk, in the place of any object with its id. It needs ``open_for_writing`` and ``commit``."""
-        skip_past_nonces(self._key.nonce_manager)
         self._objects.put(self.chunk_id(data), self._key.encrypt(data))
 
     def commit(self) -> None:

@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.lose_cluster.test_rebuild import AWAIT_SHOP, FIRST_SERVER, configure, deploy_shop
 from tests.support.hollow.node_agent import SANDBOX_ANNOTATION, STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
 from tests.support.hollow.servers import HollowNetwork, HollowServer
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, configure, deploy_shop
 from tests.support.site import Site
 from tests.support.waiting import until
 

@@ -12,51 +12,15 @@ from tests.support.hollow.host_programs import APT, admit_only_sudo_user, instal
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, configure, deploy_shop, server_of_shop
 from tests.support.k3s import hosts
 from tests.support.runbooks import guide
-from tests.support.site import PASSPHRASE, Site
+from tests.support.site import Site
 
 __all__ = ["network", "owner"]
 
 pytestmark = pytest.mark.slow
 
-FIRST_SERVER = {"cluster-init": True, "token": "a-token-for-tests"}
-SHOP = """
-apiVersion: v1
-kind: Namespace
-metadata: {name: shop}
----
-apiVersion: v1
-kind: Secret
-metadata: {name: key, namespace: shop}
-stringData: {word: open}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: data, namespace: shop}
-spec:
-  accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: 1Gi}}
----
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: web, namespace: shop}
-spec:
-  selector: {matchLabels: {app: web}}
-  template:
-    metadata: {labels: {app: web}}
-    spec:
-      containers:
-        - {name: web, image: "nginx:1", volumeMounts: [{name: data, mountPath: /data}]}
-      volumes:
-        - {name: data, persistentVolumeClaim: {claimName: data}}
----
-apiVersion: networking.k8s.io/v1
-kind: Ingress
-metadata: {name: web, namespace: shop}
-spec:
-  rules: [{host: shop.example.org}]
-"""
 GALLERY = """
 apiVersion: apps/v1
 kind: Deployment
@@ -71,8 +35,6 @@ spec:
       volumes:
         - {name: photos, hostPath: {path: /mnt/photos}}
 """
-AWAIT_SHOP = "k3s kubectl rollout status --namespace=shop --timeout=180s deployment/web"
-ORDERS = "grüß Gott\n"
 
 
 def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, network: HollowNetwork) -> None:
@@ -157,35 +119,6 @@ def test_three_etcd_servers_are_restored_in_both_modes(owner: Site, network: Hol
         members = spares[0].objects("nodes --selector=node-role.kubernetes.io/etcd")
         assert set(members) == {server.name for server in spares}
         lose(spares)
-
-
-def deploy_shop(owner: Site, servers: list[HollowServer]) -> None:
-    first = servers[0]
-    (owner.path / "kubeconfig").write_text(first.kubeconfig())
-
-    first.run("k3s kubectl apply --filename=-", SHOP)
-    first.run(AWAIT_SHOP)
-    server_of_shop(servers).run(f"cd {STORAGE}/*_shop_data; cat >orders", ORDERS)
-
-
-def server_of_shop(servers: list[HollowServer]) -> HollowServer:
-    (pod,) = servers[0].objects("pods --namespace=shop --selector=app=web").values()
-    (address,) = servers[0].objects("nodes")[pod["spec"]["nodeName"]]["status"]["addresses"]
-
-    return next(server for server in servers if server.address == address["address"])
-
-
-def configure(owner: Site, spares: list[HollowServer]) -> None:
-    ssh = {"user": "root", "key": ".ssh/id_ed25519", "known_hosts": ".ssh/known_hosts"}
-    servers = [{"name": server.name, "address": server.address} for server in spares]
-    config = {
-        "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},
-        "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "PASSPHRASE"}}},
-        "targets": {"new-cluster": {"provider": "ssh", "ssh": ssh, "servers": servers}},
-    }
-
-    owner.config.write_text(json.dumps(config))
-    owner.environment["PASSPHRASE"] = PASSPHRASE
 
 
 def lose(servers: list[HollowServer]) -> None:

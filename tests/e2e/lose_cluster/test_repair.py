@@ -5,10 +5,11 @@ from typing import Any
 import pytest
 
 from drkit.config.loader import load_config
-from tests.e2e.lose_cluster.test_rebuild import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, configure
 from tests.support.hollow.node_agent import PROVISIONER_LABEL, PROVISIONER_ROLE, STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
 from tests.support.hollow.servers import HollowNetwork, HollowServer
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, configure
+from tests.support.runbooks import guide
 from tests.support.site import Site
 from tests.support.waiting import until
 
@@ -28,7 +29,7 @@ def test_worker_and_control_plane_are_replaced_one_after_the_other(owner: Site, 
     configure(owner, spares=[new_server, new_worker])
     owner.run("backup")
 
-    assert "nothing to repair" in owner.run("restore").out
+    assert "nothing to repair" in owner.run_block(guide("repair").blocks[0]).out
 
     worker.lose()
     await_not_ready(server, worker)

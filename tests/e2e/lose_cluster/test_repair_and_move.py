@@ -5,12 +5,14 @@ from collections.abc import Callable, Iterator
 import pytest
 from docker import DockerClient
 
-from tests.e2e.lose_cluster.test_whole_life import CONFIRM
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.rehearsal_story import run_init
 from tests.support.lab.world import World, open_world
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+
+
+CONFIRM = ("the cluster's name", "k3s")
 
 
 def test_worker_and_control_plane_are_lost_and_the_cluster_moves(world: World) -> None:

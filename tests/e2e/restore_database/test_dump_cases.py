@@ -306,7 +306,6 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
 @pytest.mark.parametrize(
     "limit", ["cluster.sql.session.MAX_OUTPUT_BYTES", "sources.postgres.dump_format._MAX_TOC_BYTES"]
 )
-@pytest.mark.hours
 def test_errors_and_toc_are_bounded(
     old_server: CaseServer,
     new_server: CaseServer,

@@ -69,7 +69,7 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
         ("backup", "--note", "two\nlines"),
         ("backup", "--note", "x" * 201),
         ("points", "show", "a", "b", "c"),
-        ("restore",),
+        ("restore", "--only", "database"),
         ("extract", "--to", "a", "--output", "b"),
         ("restore", "--to", "a", "--point", "x", "--at", "2026-03-01"),
         ("restore", "--to", "a", "--resume", "--only", "database"),

@@ -12,12 +12,15 @@ from drkit.sources.volumes.agent.protocol import Fields
 from drkit.sources.volumes.agent.read import find_damaged
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
 from drkit.sources.volumes.agent.scan import open_regular
+from drkit.vault.borg_internals.guard import skip_past_nonces
 from drkit.vault.borg_internals.items import Chunk
 
 
 def heal(repository: VolumeRepository, *, archive: str, archive_id: str) -> Fields:
     """Read the entire archive, and return as ``healed`` and ``damaged`` the names of the affected files."""
     with repository.open(for_writing=True) as opened:
+        skip_past_nonces(opened.borg.nonces)
+
         stored = opened.archive(archive, archive_id)
         damaged_ids = find_damaged(opened, dict.fromkeys(stored.chunk_ids()))
         places = list(_find_places(stored, damaged_ids))

@@ -253,6 +253,9 @@ def _note_full_placement_groups(api: HetznerApi, desired: DesiredResources) -> I
 
 def _note_other_restores(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
     """Warn about the Hetzner servers of other real restores, which may have been started on another machine."""
+    if desired.keeps_other_nodes:  # those may well come from an earlier restore
+        return
+
     for server in api.client.servers.get_all(label_selector=naming.CREATED_BY):
         creator = labels_of(server)[naming.CREATED_BY]
         expires = naming.EXPIRES in labels_of(server)  # only those of a rehearsal do
