@@ -255,8 +255,10 @@ def run_agent(settings: StandInSettings) -> None:
     node = agent.detect_node(settings)
 
     # The API servers that an earlier run has recorded let the agent start while the configured one is down.
+    # They count only for the same setting ``server`` (pkg/agent/loadbalancer/config.go).
     servers_file = paths.AGENT_ETC / "api-servers.json"
-    addresses: list[str] = node_state.read_json(servers_file, [])
+    recorded: dict[str, list[str]] = node_state.read_json(servers_file, {})
+    addresses = recorded.get(settings.server, [])
     urls = [settings.server, *(f"https://{address}" for address in addresses)]
     logins = [agent.SupervisorLogin(url, settings.token, user="node") for url in urls]
 
@@ -291,7 +293,7 @@ def _refresh_api_servers(settings: StandInSettings, balancer: ApiServerProxy, se
 
         if balancer.set_servers(addresses):
             log.info(f"Using API servers {', '.join(addresses)}")
-        node_state.write_json(servers_file, balancer.servers)
+        node_state.write_json(servers_file, {settings.server: balancer.servers})
         return
 
 
