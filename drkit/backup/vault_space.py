@@ -44,7 +44,7 @@ class VaultSpace:
             available = self._available[vault] or 0
             if size > available:
                 raise SourceFailed(
-                    f"it has {format_size(size)} of new data, but vault {vault} has room for {format_size(available)};"
+                    f"it has {format_size(size)} of new data, but vault {vault} is full after {format_size(available)};"
                     " nothing of it was stored",
                     "enlarge the vault, or leave files out with exclude or skip_volumes;"
                     " a new volume is backed up all the same if you name it under volumes",
@@ -63,7 +63,8 @@ def _read_free_bytes(config: Config, vault: str) -> int | None:
             return measure_space(settings).free
         if vault in storage_box.vault_names(config) and (found := storage_box.storage_box_for_vault(config, vault)):
             return max(found.box.capacity - found.box.used, 0)
+
+        return measure_space(settings).free  # the key for backups may have a shell
     except (OSError, DrkitError) as error:
         _log.info("the free space of vault %s is unknown: %s", vault, error)
-
-    return None
+        return None

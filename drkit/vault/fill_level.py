@@ -112,7 +112,7 @@ def df_command(url: str) -> list[str]:
 
 
 def measure_space(vault: VaultConfig) -> DiskSpace:
-    """Measure the storage of a vault that ``is_measurable``. For a remote one, this is a short login.
+    """Measure the storage of a vault. For a remote one, this is a short login, with ``ssh.space_key`` if it has one.
 
     Raises:
         VaultUnreachable: the login fails, or the storage does not report its size.
@@ -121,7 +121,7 @@ def measure_space(vault: VaultConfig) -> DiskSpace:
         return measure_directory(Path(vault.url))
 
     command = df_command(vault.url)
-    result = run_remote(with_key(vault, vault.ssh.space_key), command)
+    result = run_remote(with_key(vault, vault.ssh.space_key or vault.ssh.key), command)
 
     space = parse_df(result.stdout.decode(errors="replace"))
     if space is None:

@@ -6,7 +6,7 @@ for it. So a firewall that keeps drkit out never makes a working node look lost,
 
 import logging
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
 from drkit.cluster import node_pools
@@ -14,13 +14,21 @@ from drkit.cluster.k3s import KUBECONFIG, DatastoreType
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.kube.client import connect
-from drkit.cluster.kube.connect import bound_to
+from drkit.cluster.kube.connect import bound_to, connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes import inventory
 from drkit.cluster.topology import ClusterTopology, recorded_pools
 from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeView
 from drkit.common import process
-from drkit.common.errors import NodeUnreachable, OtherCluster, PreflightFailed, RestoreFailed, SourceFailed, UsageError
+from drkit.common.errors import (
+    ConfigurationError,
+    NodeUnreachable,
+    OtherCluster,
+    PreflightFailed,
+    RestoreFailed,
+    SourceFailed,
+    UsageError,
+)
 from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig
 from drkit.restore.cutover.old_cluster import as_node
@@ -55,7 +63,11 @@ class ClusterState:
 
 
 def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack) -> ClusterState:
-    """Ask the API server and every node that it, the backup or ``drkit.yaml`` knows. ``stack`` closes the client."""
+    """Ask the API server and every node that it, the backup or ``drkit.yaml`` knows. ``stack`` closes the client.
+
+    Raises:
+        PreflightFailed: the API server works, but not over SSH.
+    """
     cluster = config.cluster
     pools = recorded_pools(topology)
     recorded = [NodeView.of(as_node(node)) for node in topology.get("nodes", ())]
@@ -67,7 +79,27 @@ def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack)
             api, listed = answer
             return ClusterState(nodes=_combine(cluster, known, listed, read_fenced_nodes(api)), api=api)
 
+    if _answers_to_kubeconfig(cluster):
+        raise PreflightFailed(
+            "the API server works, but drkit cannot reach it as an administrator over SSH; nothing was changed",
+            "check the firewall, the SSH key and AllowTcpForwarding on the k3s servers: drkit check",
+        )
+
     return ClusterState(nodes=tuple(known.values()), api=None)
+
+
+def _answers_to_kubeconfig(cluster: ClusterConfig) -> bool:
+    try:
+        api = connect_cluster(cluster, FAIL_FAST_LIMITS)
+        if api is None:
+            return False
+        with closing(api):
+            inventory.list_nodes(api)
+    except (SourceFailed, ConfigurationError, OtherCluster) as error:
+        _log.info("the API server does not answer to cluster.kubeconfig: %s", error.message)
+        return False
+
+    return True
 
 
 def _log_in(cluster: ClusterConfig, members: Sequence[NodeView]) -> list[ExaminedNode]:

@@ -186,6 +186,8 @@ def _describe_actions(plan: RestorePlan, repair: Repair) -> Iterator[str]:
 
     if repair.damage is Damage.QUORUM and repair.server:
         yield f"reset etcd on {repair.server.name}, from its own data"
+    if plan.steps_of(KeepServer):
+        yield "set the present datastore aside; if journalctl -u k3s shows another cause, such as a full disk, fix that"
     if plan.steps_of(RestoreDatastore):
         yield "save the files on the workers, restore the datastore, and let the workers rejoin with their data"
 

@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple
 
 from drkit.backup.new_sources import NEWS
 from drkit.backup.shrinkage import SHRINKAGE_KEY_PREFIX
-from drkit.common.errors import EXIT_CODES, VaultUnreachable
+from drkit.common.errors import EXIT_CODES, NodeUnreachable, VaultUnreachable
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask
 from drkit.common.text_format import count_shown, format_age, printable
@@ -284,10 +284,18 @@ def _job_alerts(event: JobEvent) -> Observation:
         failure = f"the job {event.job} failed"
         if event.exit_code is not None and event.exit_code >= 0:  # the summary names a signal
             failure += f" ({event.exit_code}: {EXIT_CODES.get(event.exit_code, 'ended')})"
-        hint = _HINTS.get(event.kind, _SHOW_SCHEDULE)
-        alert = Finding(subject=failing_key, message=f"{failure}: {event.summary}", hint=hint)
+        alert = Finding(subject=failing_key, message=f"{failure}: {event.summary}", hint=_hint_after(event))
 
     return Observation(active=[alert], resolved_keys=[])
+
+
+def _hint_after(failure: JobEvent) -> str:
+    hint = _HINTS.get(failure.kind, _SHOW_SCHEDULE)
+
+    is_cluster_unreachable = failure.transient and failure.exit_code == NodeUnreachable.exit_code
+    if failure.kind == BACKUP and is_cluster_unreachable:
+        return f"{hint}; if a node or the API server does not come back: drkit restore"
+    return hint
 
 
 def alerts_from_status(status: ClusterStatus, reported: SentAlerts) -> Observation:

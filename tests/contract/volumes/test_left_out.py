@@ -132,7 +132,7 @@ def test_growth_that_does_not_fit_is_refused_before_it_fills_the_vault(site: Vol
         site.back_up()
 
         (site.root / "film").write_bytes(b"x" * 300_000_000)
-        with pytest.raises(BackupFailed, match="of new data, but vault cluster has room for"):
+        with pytest.raises(BackupFailed, match="of new data, but vault cluster is full after"):
             site.back_up()
 
         (site.root / "film").unlink()
@@ -147,7 +147,7 @@ def test_new_volume_that_does_not_fit_is_refused_before_it_fills_the_vault(site:
 
     with mounted(disk, "-t", "tmpfs", "-o", "size=32m", "none"):
         site.configure({"url": str(disk / "vault")})
-        with pytest.raises(BackupFailed, match=r"it has 4\d.* of new data, but vault cluster has room for"):
+        with pytest.raises(BackupFailed, match=r"it has 4\d.* of new data, but vault cluster is full after"):
             site.back_up()
         assert not (disk / "vault-volumes").exists()
 

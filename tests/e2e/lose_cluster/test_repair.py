@@ -78,6 +78,13 @@ def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site,
     owner.run("backup")
     worker.run(f"echo later >>$(echo {STORAGE}/*_shop_data/orders)")
 
+    # A k3s server that only keeps drkit out must not get an older datastore.
+    known_hosts = owner.path / ".ssh/known_hosts"
+    host_keys = known_hosts.read_text()
+    known_hosts.write_text("")
+    assert "the API server works" in owner.run("restore", "--confirm=k3s", expect=16).err
+    known_hosts.write_text(host_keys)
+
     server.run("systemctl stop k3s")
     assert repair(owner)["proposal"]["actions"] == ["start k3s on server"]
 
@@ -120,7 +127,7 @@ def test_one_of_three_servers_and_then_the_quorum(owner: Site, network: HollowNe
 
 
 @pytest.mark.hours
-def test_repair_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
+def test_repair_of_a_worker_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
     server, worker = start_shop(owner, network)
     spare = network.boot("spare")
     configure(owner, spares=[spare])
@@ -142,6 +149,24 @@ def test_repair_is_killed_in_every_phase(owner: Site, network: HollowNetwork) ->
     server.run(AWAIT_SHOP)
     assert spare.run(READ_ORDERS) == ORDERS
     assert spare.run(f"cat {STARTED_PODS}/shop_web-* | sort --unique") == "orders\n"
+
+
+@pytest.mark.hours
+def test_repair_of_the_control_plane_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
+    server, worker = start_shop(owner, network)
+    spare = network.boot("spare")
+    configure(owner, spares=[spare])
+    owner.run("backup")
+    worker.run(f"echo later >>$(echo {STORAGE}/*_shop_data/orders)")
+    server.lose()
+
+    for step in ("fence", "files spare", "datastore spare", "stop-agents", "keep-newer-state", "restart", "labels"):
+        kill_at(owner, step, "--old-is-dead")
+    repair(owner, "--old-is-dead")
+
+    spare.run(AWAIT_SHOP)
+    assert spare.objects("nodes").keys() == {"spare", "worker"}
+    assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
 
 
 def start_shop(owner: Site, network: HollowNetwork) -> tuple[HollowServer, HollowServer]:
@@ -173,14 +198,14 @@ def repair(owner: Site, *options: str) -> dict[str, Any]:
     return result
 
 
-def kill_at(owner: Site, step: str) -> None:
+def kill_at(owner: Site, step: str, *options: str) -> None:
     """Start or continue a repair, and kill it once the journals show that a step has started."""
 
     def has_started() -> bool:
         journals = owner.path.glob("state/drkit/restores/*/*.jsonl")
         return any(f'"step":"{step}"' in journal.read_text().replace('": "', '":"') for journal in journals)
 
-    with owner.start("restore", "--confirm=k3s") as running:
+    with owner.start("restore", "--confirm=k3s", *options) as running:
         until(lambda: has_started() or running.poll() is not None, every=0.02, seconds=300)
         running.kill()
 

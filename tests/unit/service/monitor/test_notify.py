@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from drkit.backup.new_sources import announce_new_sources
 from drkit.common import redaction, state
-from drkit.common.errors import ConfigurationError, DeliveryFailed
+from drkit.common.errors import ConfigurationError, DeliveryFailed, NodeUnreachable
 from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.service.monitor.alerts import SentAlert, SentAlerts, compose_notification, record_sent, select_changes
@@ -91,6 +91,13 @@ def test_failure_is_reported_once_then_weekly_until_recovery(harness: NotifierHa
     assert "(for 7 d)" in received[1]["message"]
     assert received[3]["title"].startswith("docfast: resolved:")
     assert "resolved after 15 d" in received[3]["message"]
+
+
+def test_backup_that_cannot_reach_a_node_names_the_repair(harness: NotifierHarness) -> None:
+    harness.new_notifier()(event(JobChange.FAILURE, exit_code=NodeUnreachable.exit_code, transient=True))
+
+    (received,) = harness.messages()
+    assert received["message"].endswith("does not come back: drkit restore")
 
 
 def test_outage_is_one_problem_for_all_jobs(harness: NotifierHarness) -> None:
