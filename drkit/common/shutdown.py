@@ -19,6 +19,8 @@ from types import FrameType
 from drkit.common.errors import DrkitError, Interrupted
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_WRAPPING_FUNCTIONS = frozenset({"__set_name__", "create_schema_validator"})
+"""Python 3.11 turns an exception in the first into a RuntimeError, and pydantic one in the other into a SchemaError."""
 
 # The three stages after a signal: the command cleans up, its children are stopped, and the last message is printed.
 _CLEANUP_SECONDS = 6.0
@@ -82,8 +84,8 @@ def _set_handler(handler: Callable[[int, FrameType | None], None]) -> None:
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
     """Handle the first signal, in the main thread."""
-    # Python 3.11 would wrap the exception in a RuntimeError, so the signal is sent again a moment later.
-    if _is_creating_a_class(frame):
+    # An exception of another type would look like a bug, so the signal is sent again a moment later.
+    if _would_wrap_exception(frame):
         threading.Thread(target=_wake_main_thread, args=(number,), daemon=True).start()
         return
 
@@ -98,9 +100,9 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _is_creating_a_class(frame: FrameType | None) -> bool:
+def _would_wrap_exception(frame: FrameType | None) -> bool:
     while frame is not None:
-        if frame.f_code.co_name == "__set_name__":
+        if frame.f_code.co_name in _WRAPPING_FUNCTIONS:
             return True
         frame = frame.f_back
 

@@ -63,22 +63,22 @@ _MARIADB_OPTIONS = (
 _PROGRAMS = {
     "idle": "trap exit TERM; sleep infinity & wait",
     "postgres": f"""
-        if [ ! -d /database/server ]; then
+        if [ ! -s /database/server/PG_VERSION ]; then
             rm -rf /database/new
             {AS_SERVER} initdb --no-sync --wal-segsize=1 --auth=trust --username=postgres /database/new
             echo 'create database app' | {AS_SERVER} postgres --single -F -D /database/new postgres
             echo 'create table notes (value text)' | {AS_SERVER} postgres --single -F -D /database/new app
-            mv /database/new /database/server
+            mv --no-target-directory /database/new /database/server
         fi
         exec {AS_SERVER} postgres -F -D /database/server -k {SOCKETS} -c shared_buffers=8MB""",
     "mariadb": f"""
-        if [ ! -d /database/server ]; then
+        if [ ! -d /database/server/mysql ]; then
             rm -rf /database/new
             {AS_SERVER} mariadb-install-db {_MARIADB_OPTIONS} --datadir=/database/new \\
                 --auth-root-authentication-method=normal --skip-test-db
             printf '%s\\n' 'create database app;' 'create table app.notes (value text);' |
                 {AS_SERVER} mariadbd {_MARIADB_OPTIONS} --datadir=/database/new --bootstrap
-            mv /database/new /database/server
+            mv --no-target-directory /database/new /database/server
         fi
         exec {AS_SERVER} mariadbd {_MARIADB_OPTIONS} --datadir=/database/server""",
 }

@@ -109,7 +109,7 @@ def _undo_with_files_saved(
     try:
         plan, _preview = _compare_with_live(preparation, failure.sources)
     except PreflightFailed as error:
-        failure.add_hint(f"its files cannot be saved instead: {error.message}")
+        preparation.backups.reporter.warn(f"what cannot be dumped cannot be saved as files either: {error.message}")
         raise failure from error
 
     if not any(plan.survey.data_of(source).broken for source in failure.sources):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.histories.applications import LAYOUTS, Application
 from tests.histories.events.registry import Role, event
+from tests.histories.judge.contents import CONTROL_FILE, LOST_CONTROL_FILE, SERVER_DIRECTORY
 from tests.histories.judge.state import INNER_DISK
 from tests.histories.rig.api import Object
 from tests.histories.rig.cluster import SERVER, WORKER
@@ -72,6 +73,17 @@ def erase(world: World, app: Application, *, what: str) -> bool:
     if what == "rows":
         return _run_sql(world, app, "delete from notes")
     return world.cluster.run_in_pod(app.name, "web", f"rm -r /data/{what}")
+
+
+@event(Role.CHANGE, weight=8)
+def break_server(world: World, app: Application) -> bool:
+    """Damage the files of PostgreSQL, so that it does not start again."""
+    script = f"cd /database/{SERVER_DIRECTORY}; mv {CONTROL_FILE} {LOST_CONTROL_FILE}"
+    if app.database != "postgres" or not world.cluster.run_in_pod(app.name, "db", script):
+        return False
+
+    world.cluster.kubectl("delete", "pods", f"--namespace={app.name}", "--selector=app=db")
+    return True
 
 
 @event(Role.CHANGE)

@@ -22,6 +22,9 @@ VALUE = re.compile(r"\b(?:written|streamed)-[a-z0-9]+-\d+\b")
 SERVER_DIRECTORY = "server"
 """The data directory of a database server, in its volume. It counts as one file, whose values are the rows."""
 
+CONTROL_FILE = "global/pg_control"
+LOST_CONTROL_FILE = "global/pg_control.lost"
+"""A broken PostgreSQL server has this in the place of the other. It does not start, but an expert can read its rows."""
 _SQLITE_LOGS = ("-wal", "-shm", "-journal")
 _WORK_IN_PROGRESS = (".drkit-restore", "drkit-saved-")
 _SCRATCH_USER = 65534
@@ -59,6 +62,9 @@ class DatabasePrograms:
         Args:
             sockets: where the server listens, if it is running. Otherwise a server is started on a copy of the files.
         """
+        if not any(directory.iterdir()):
+            return frozenset()
+
         is_postgres = (directory / "PG_VERSION").exists()
 
         if sockets is None:
@@ -85,6 +91,9 @@ class DatabasePrograms:
 
     def _dump_postgres(self, copy: Path) -> str:
         (copy / "postmaster.pid").unlink(missing_ok=True)
+        if (copy / LOST_CONTROL_FILE).exists():
+            (copy / LOST_CONTROL_FILE).rename(copy / CONTROL_FILE)
+
         query = b"select value from notes\n"
 
         return self.run("postgres", "--single", "-F", "-D", str(copy), "app", stdin=query, user=_SCRATCH_USER)

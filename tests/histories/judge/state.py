@@ -11,7 +11,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from drkit_lab.k3s.standin.api_clients import NodeApiClient
-from tests.histories.judge.contents import KINDS, DatabasePrograms, Object, Values, name_object, read_files, read_object
+from tests.histories.judge.contents import (
+    KINDS,
+    LOST_CONTROL_FILE,
+    DatabasePrograms,
+    Object,
+    Values,
+    name_object,
+    read_files,
+    read_object,
+)
 
 PRODUCTION = "production"
 OUTSIDE = "outside"
@@ -207,7 +216,7 @@ class Observer:
         item = Item(node, f"/{directory.relative_to(disk)}")
 
         is_running = any(volume.is_mounted and volume.contains(item) for volume in volumes)
-        if not is_running:
+        if not is_running or (directory / LOST_CONTROL_FILE).exists():
             return self.programs.read_server(directory)
 
         sockets = disk / "run/sockets" / application_in(item.name)

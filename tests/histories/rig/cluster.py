@@ -33,6 +33,7 @@ DATABASE_ACCOUNT = "database:*:999:999::/tmp:/bin/sh\n"
 _TOKEN = "a-token"
 _AGENT_UNIT = f"[Service]\nExecStart=env -i {sys.executable} -m {forked_agent.__name__}\n"
 _SETTLE_SECONDS = 120
+_CRASH_LOOP_RESTARTS = 2
 _STUCK_SECONDS = 2.0
 """A pod that has no node after this time counts as one that cannot get any."""
 
@@ -149,7 +150,8 @@ class Cluster:
 
     def _is_stuck(self, pod: Object) -> bool:
         if pod["spec"].get("nodeName") in self.disks:
-            return False
+            containers = pod["status"].get("containerStatuses", ())
+            return any(container["restartCount"] >= _CRASH_LOOP_RESTARTS for container in containers)
 
         since = self._unscheduled_since.setdefault(pod["metadata"]["uid"], time.monotonic())
         return time.monotonic() - since > _STUCK_SECONDS
