@@ -25,6 +25,8 @@ from drkit.sources.postgres.verify_dump import restored_database, roles_major, v
 
 _log = logging.getLogger(__name__)
 
+_FIRST_SCRAM_MAJOR = 14
+"""From this version on, the default of ``password_encryption`` and of the official image is SCRAM."""
 _FUNCTIONS = """select p.oid::regprocedure::text, format('select %s(%s)', l.lanvalidator::regproc, p.oid)
   from pg_proc p join pg_language l on l.oid = p.prolang
  where p.oid >= 16384 and l.lanname in ('sql', 'plpgsql')
@@ -61,8 +63,10 @@ def check_roles(call: VerifyCall, major: int) -> list[Finding]:
         return [finding.message for finding in verify_roles(call, version)]
 
     problems = _new_problems(find_problems, current=roles_major(call), upgraded=major)
-    for warning in describe_md5_passwords(read_globals(call.vault, call.entry), major):
-        call.reporter.warn(warning)
+
+    if major >= _FIRST_SCRAM_MAJOR:
+        for warning in describe_md5_passwords(read_globals(call.vault, call.entry)):
+            call.reporter.warn(warning)
 
     return problems
 

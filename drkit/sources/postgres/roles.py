@@ -38,8 +38,6 @@ _PARAMETER_GRANT = re.compile(rf"\s*GRANT [A-Z, ]+ ON PARAMETER {_IDENTIFIER} TO
 _CREATOR_OPTIONS = " WITH ADMIN OPTION, INHERIT FALSE, SET FALSE"
 """Since version 16, the user who creates a role gets this membership, and cannot grant it again."""
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
-_FIRST_SCRAM_MAJOR = 14
-"""From this version on, the default of ``password_encryption`` and of the official image is SCRAM."""
 _PASSWORD = re.compile(r" PASSWORD +E?'(?P<verifier>(?:[^']|'')*)'")
 _ATTRIBUTE = re.compile(r" (?P<name>CONNECTION LIMIT|VALID UNTIL|[A-Z]+)(?P<value> +E?'(?:[^']|'')*'| -?\d+)?")
 _SETTING = re.compile(rf" SET (?P<name>{_IDENTIFIER}) TO ")
@@ -266,11 +264,8 @@ def password_verifiers(sql: str) -> dict[str, str]:
     return verifiers
 
 
-def describe_md5_passwords(sql: str, major: int) -> list[str]:
-    """Return a warning for each role whose password may stop working, because a newer server asks for SCRAM."""
-    if major < _FIRST_SCRAM_MAJOR:
-        return []
-
+def describe_md5_passwords(sql: str) -> list[str]:
+    """Return a warning for each role whose password may not work on a server that prefers SCRAM."""
     return [
         f"the role {role} has an MD5 password, with which it cannot log in if pg_hba.conf asks for scram-sha-256, as it"
         f" does by default; set the password again: \\password {role}"

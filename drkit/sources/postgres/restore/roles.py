@@ -22,7 +22,6 @@ from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore.target_database import maintenance_session, retry_on_failover, wait_for_replicas
-from drkit.sources.postgres.system_catalog import server_major
 
 _ATTEMPTS = 3
 _WITH_PASSWORD = "select rolname from pg_catalog.pg_authid where rolpassword is not null"  # noqa: S105 - a query
@@ -85,10 +84,11 @@ def create_roles(
             session.execute("commit")
             wait_for_replicas(session)
 
-            major = server_major(session)
+            ((encryption,),) = session.execute("show password_encryption")
 
-        for warning in roles.describe_md5_passwords(";\n".join([*defined.executed, ""]), major):
-            warn(warning)
+        if encryption == "scram-sha-256":
+            for warning in roles.describe_md5_passwords(";\n".join([*defined.executed, ""])):
+                warn(warning)
 
         return defined, differences
 
