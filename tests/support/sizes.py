@@ -26,6 +26,7 @@ _NO_BUFFERS = {
     "_MERGE_BYTES",  # how much WAL goes into one archive
     "_DEFAULT_LIMIT_BYTES",  # a setting of PostgreSQL
     "FIRST_START_BYTES",  # whether a refill takes a volume for used
+    "_UNANNOUNCED_BYTES",  # the growth of a volume at which the free space is looked up
 }
 
 
