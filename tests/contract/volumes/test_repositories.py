@@ -117,8 +117,9 @@ def test_shares_read_everything_once_and_find_damage(site: VolumeSite) -> None:
         whole, *halves = (linked_kind_of(entry).read_share(vault, [entry], share, task).bytes for share in shares)
     assert sum(halves) == whole > 2_000_000 > 1.4 * max(halves)
     site.damage_data()
-    for options in ({}, {"point": "latest"}, {"point": "latest", "deep": True}):
-        assert "is damaged" in problems(site, **options)
+    assert "is damaged" in problems(site)
+    for options in ({"point": "latest"}, {"point": "latest", "deep": True}):
+        assert "has lost data of" in problems(site, **options)
 
 
 def test_shares_of_irregular_runs_leave_no_gap() -> None:

@@ -84,7 +84,7 @@ def create_roles(
             session.execute("commit")
             wait_for_replicas(session)
 
-            ((encryption,),) = session.execute("show password_encryption")
+            ((encryption,),) = session.execute("select current_setting('password_encryption')")
 
         if encryption == "scram-sha-256":
             for warning in roles.describe_md5_passwords(";\n".join([*defined.executed, ""])):
