@@ -389,6 +389,7 @@ def test_recovery_prefers_the_clusters_image(shop: Shop, scratch_image: str) -> 
         assert server.scratch.client("pg_dump")[0] == "docker"
 
 
+@pytest.mark.hours
 def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.site.config.write_text(f"{shop.site.config.read_text()}postgresql: {{scratch_image: '{scratch_image}'}}\n")
     shop.archive = replace(shop.archive, config=load_config(shop.site.config))
