@@ -127,11 +127,11 @@ def test_growth_that_does_not_fit_is_refused_before_it_fills_the_vault(site: Vol
     disk = site.directory / "disk"
     disk.mkdir()
 
-    with mounted(disk, "-t", "tmpfs", "-o", "size=64m", "none"):
+    with mounted(disk, "-t", "tmpfs", "-o", "size=600m", "none"):  # Borg wants 545 MB free for a commit
         site.configure({"url": str(disk / "vault")})
         site.back_up()
 
-        (site.root / "film").write_bytes(b"x" * 300_000_000)
+        (site.root / "film").write_bytes(b"x" * 600_000_000)
         with pytest.raises(BackupFailed, match="of new data, but vault cluster is full after"):
             site.back_up()
 
