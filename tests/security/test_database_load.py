@@ -17,6 +17,7 @@ from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.load.temporary_role import LoadRole
 from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, start_server, verify_deep
+from tests.support.stages import variants
 
 pytestmark = pytest.mark.slow
 
@@ -166,7 +167,7 @@ def test_overloaded_function_cannot_give_a_literal_a_domain(source: CaseServer, 
     assert _privileges_of_traps(target) == {"f"}
 
 
-@pytest.mark.parametrize("case", NEED_A_SUPERUSER)
+@pytest.mark.parametrize("case", variants(NEED_A_SUPERUSER, main=list(NEED_A_SUPERUSER)[::4]))
 def test_objects_that_need_a_superuser_are_restored(source: CaseServer, target: CaseServer, case: str) -> None:
     _create(source, f"reset role; {NEED_A_SUPERUSER[case]}")
     assert back_up(source.access()).restore(target.access()).refused == []

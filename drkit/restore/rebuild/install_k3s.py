@@ -124,6 +124,14 @@ if [ -f "$policy" ] && selinuxenabled; then semodule -i "$policy" && restorecon 
 k3s --version >&2
 """
 
+# The installer's script ends the containers, which outlive k3s. $1: the unit of k3s.
+_DISABLE_SCRIPT = """
+[ -e /etc/rancher/node/password ] || exit 0
+systemctl disable --quiet --now "$1" || exit 1
+if command -v k3s-killall.sh >/dev/null; then k3s-killall.sh >/dev/null 2>&1; fi
+! systemctl is-active --quiet "$1"
+"""
+
 _UNIT_FOUND = "drkit: unit"
 # $1: the unit.
 _DETECT_K3S_SCRIPT = f"""
@@ -181,6 +189,11 @@ def write_marker(node: Node, restore_id: str) -> None:
     """
     result = _run_marker_script(node, _WRITE_MARKER_SCRIPT, restore_id)
     _check_marker_result(node, restore_id, result, "cannot write the restore marker")
+
+
+def replace_marker(node: Node, restore_id: str) -> None:
+    """Claim a node of the live cluster. Only a repair may do that, after it has kept the node's state."""
+    write_private_files(node, {MARKER_PATH: _Marker(restore=restore_id).model_dump_json()})
 
 
 def require_unclaimed(node: Node, restore_id: str) -> None:
@@ -390,6 +403,11 @@ def remove_skip_files(node: Node, settings: k3s.K3sSettings, text: bytes) -> Non
 def enable_k3s(node: Node, role: Role) -> None:
     """Enable and start the k3s service without waiting for it, or raise ``RestoreFailed``."""
     enable_unit(node, UNITS[role])
+
+
+def disable_k3s(node: Node, role: Role) -> None:
+    """Stop k3s and its containers on a node that drkit cannot power off, and keep it from starting at the next boot."""
+    run_script(node, _DISABLE_SCRIPT, UNITS[role], deadline=_START_SECONDS)
 
 
 def enable_unit(node: Node, unit: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -21,11 +20,16 @@ from drkit.config.model import Config
 from drkit.restore.gitops.report import list_pauses
 from drkit.service.status.facts import Answer, ClusterHealth
 from drkit.service.status.findings import note, risk
+from drkit.service.status.model import NEW_STORAGE
+from drkit.sources.inventory.record import last_inventory
+from drkit.sources.inventory.run import list_given_storage
+from drkit.sources.inventory.storage import read_storage
 from drkit.target.gate.admission_policy import read_gate
 
 _HEALTH_LIMITS = replace(FAIL_FAST_LIMITS, connect_seconds=2.5)
 """One lost packet, which TCP repeats after a second, must not look like a dead cluster."""
-_MAX_NAMED_NODES = 3
+_REPAIR_COMMAND = "drkit restore  # looks at every node, and asks before it changes anything"
+_MAX_NAMES = 3
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +51,7 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
     try:
         api = connect_cluster(config.cluster, _HEALTH_LIMITS)
     except DrkitError as error:
-        return LiveCluster(_health_after(error, config))
+        return LiveCluster(_health_after(error))
     if api is None:
         return LiveCluster(health=None)
 
@@ -55,20 +59,20 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
         try:
             health = _read_health(api)
         except OtherCluster as error:
-            return LiveCluster(_health_after(error, config), (risk("cluster", error.message, error.hint),))
+            return LiveCluster(_health_after(error), (risk("cluster", error.message, error.hint),))
         except DrkitError as error:
-            health = _health_after(error, config)
+            health = _health_after(error)
 
         if health.is_down or not with_findings:
             return LiveCluster(health)
 
-        return LiveCluster(health, _read_findings(api))
+        return LiveCluster(health, _read_findings(api, config))
 
 
-def _health_after(error: DrkitError, config: Config) -> ClusterHealth:
+def _health_after(error: DrkitError) -> ClusterHealth:
     if isinstance(error, KubeUnreachable | NodeUnreachable):
         _log.info("the cluster does not answer: %s", error.message)
-        return ClusterHealth(Answer.NO, "its API server does not answer", _rebuild_hint(config))
+        return ClusterHealth(Answer.NO, "its API server does not answer", _REPAIR_COMMAND)
 
     return ClusterHealth(Answer.UNKNOWN, error.message, "drkit check")
 
@@ -78,24 +82,18 @@ def _read_health(api: KubeApi) -> ClusterHealth:
     unready = [node.name for node in nodes if not node.ready]
     detail = f"{len(nodes) - len(unready)} of {len(nodes)} nodes are ready"
     if unready:
-        detail += f", but not {join_truncated(unready, _MAX_NAMED_NODES)}"
+        detail += f", but not {join_truncated(unready, _MAX_NAMES)}"
 
     if unready or not nodes:
-        return ClusterHealth(Answer.PARTLY, detail, "kubectl describe nodes")
+        return ClusterHealth(Answer.PARTLY, detail, _REPAIR_COMMAND)
     return ClusterHealth(Answer.YES, detail)
 
 
-def _rebuild_hint(config: Config) -> str:
-    if targets := config.rebuild_targets:
-        return f"drkit restore --to {shlex.quote(targets[0])}  # if it is lost"
-    return "drkit runbook every-node-lost"
-
-
-def _read_findings(api: KubeApi) -> tuple[Finding, ...]:
+def _read_findings(api: KubeApi, config: Config) -> tuple[Finding, ...]:
     try:
-        return (*_check_gate(api), *list_pauses(api))
+        return (*_check_gate(api), *list_pauses(api), *_check_new_storage(api, config))
     except DrkitError as error:
-        _log.info("not looking for a closed gate or paused deployments: %s", error.message)
+        _log.info("not looking for a closed gate, paused deployments or new storage: %s", error.message)
         return ()
 
 
@@ -109,3 +107,16 @@ def _check_gate(api: KubeApi) -> Iterator[Finding]:
         yield note("gate", gate.describe(), gate.next_command)
     else:
         yield risk("gate", gate.describe(), gate.next_command)
+
+
+def _check_new_storage(api: KubeApi, config: Config) -> Iterator[Finding]:
+    """Yield a risk for storage that no backup has seen yet. Its files may be much older than the last backup."""
+    record = last_inventory(config).read()
+    if record is None:
+        return
+
+    new_storage = [ref for ref in list_given_storage(read_storage(api)) if ref not in record.given_storage]
+
+    if new_storage:
+        names = join_truncated([f"{ref.name} in {ref.namespace}" for ref in new_storage], _MAX_NAMES)
+        yield risk(NEW_STORAGE, f"in use since the last backup, and perhaps with older files: {names}", "drkit backup")

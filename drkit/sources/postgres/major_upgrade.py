@@ -19,10 +19,14 @@ from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.roles import describe_md5_passwords
+from drkit.sources.postgres.stored_dump import read_globals
 from drkit.sources.postgres.verify_dump import restored_database, roles_major, verify_roles
 
 _log = logging.getLogger(__name__)
 
+_FIRST_SCRAM_MAJOR = 14
+"""From this version on, the default of ``password_encryption`` and of the official image is SCRAM."""
 _FUNCTIONS = """select p.oid::regprocedure::text, format('select %s(%s)', l.lanvalidator::regproc, p.oid)
   from pg_proc p join pg_language l on l.oid = p.prolang
  where p.oid >= 16384 and l.lanname in ('sql', 'plpgsql')
@@ -58,7 +62,13 @@ def check_roles(call: VerifyCall, major: int) -> list[Finding]:
     def find_problems(version: int) -> list[str]:
         return [finding.message for finding in verify_roles(call, version)]
 
-    return _new_problems(find_problems, current=roles_major(call), upgraded=major)
+    problems = _new_problems(find_problems, current=roles_major(call), upgraded=major)
+
+    if major >= _FIRST_SCRAM_MAJOR:
+        for warning in describe_md5_passwords(read_globals(call.vault, call.entry)):
+            call.reporter.warn(warning)
+
+    return problems
 
 
 def _new_problems(find_problems: Callable[[int], list[str]], *, current: int, upgraded: int) -> list[Finding]:

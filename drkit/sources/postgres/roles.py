@@ -264,6 +264,16 @@ def password_verifiers(sql: str) -> dict[str, str]:
     return verifiers
 
 
+def describe_md5_passwords(sql: str) -> list[str]:
+    """Return a warning for each role whose password may not work on a server that prefers SCRAM."""
+    return [
+        f"the role {role} has an MD5 password, with which it cannot log in if pg_hba.conf asks for scram-sha-256, as it"
+        f" does by default; set the password again: \\password {role}"
+        for role, verifier in password_verifiers(sql).items()
+        if verifier.startswith("md5")
+    ]
+
+
 def list_properties(sql: str) -> dict[str, dict[str, str]]:
     """Return each role's properties, such as ``LOGIN`` or ``setting work_mem``. Their values can be secret."""
     properties: dict[str, dict[str, str]] = defaultdict(dict)

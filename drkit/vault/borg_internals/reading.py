@@ -53,6 +53,13 @@ def open_without_lock(url: str) -> Iterator[BorgRepository]:
         yield BorgRepository(objects)
 
 
+@contextmanager
+def open_for_writing(url: str, lock_wait: int) -> Iterator[BorgRepository]:
+    """Open a repository like ``open_without_lock``, but with a writer's lock."""
+    with connect(url, lock=True, exclusive=True, lock_wait=lock_wait) as objects:
+        yield BorgRepository(objects)
+
+
 def wait_for_writers(url: str, lock_wait: int) -> None:
     """Take a reader's lock and release it again. Borg raises an error if that takes over ``lock_wait`` seconds."""
     with suppress(LockFailed), connect(url, lock=True, lock_wait=lock_wait):  # a read-only disk has no writers
@@ -106,6 +113,18 @@ class BorgRepository:
     def chunk_id(self, data: bytes) -> bytes:
         """Return the id that a chunk with this content has in this repository."""
         return cast("bytes", self._key.id_hash(data))
+
+    @property
+    def nonces(self) -> Any:
+        """The encryption counter, for ``guard.skip_past_nonces``."""
+        return self._key.nonce_manager
+
+    def store_chunk(self, data: bytes) -> None:
+        """Store a chunk, in the place of any object with its id. It needs ``open_for_writing`` and ``commit``."""
+        self._objects.put(self.chunk_id(data), self._key.encrypt(data))
+
+    def commit(self) -> None:
+        self._objects.commit(compact=False)
 
 
 class BorgArchive:

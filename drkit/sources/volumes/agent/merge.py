@@ -12,21 +12,24 @@ and no application would get what is restored there. So nothing at or below such
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from os.path import basename
+from pathlib import Path
 from typing import NamedTuple
 
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, as_pattern, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import Walk, is_below, list_inner_mounts, read_head, status_of
+from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, is_below, list_inner_mounts, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
 from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
-from drkit.vault.borg_internals.items import Chunks, Item
+from drkit.vault.borg_internals.items import Chunks, Item, is_hard_link
 
 _SQLITE_HEADERS = (DATABASE_HEADER, *WAL_HEADERS, JOURNAL_HEADER)
 
@@ -37,6 +40,7 @@ class Sides:
 
     Attributes:
         backup: the ``st_mode`` of each entry in the backup, in the archive's order.
+        sizes: the bytes that each of them needs on a disk. Equal chunks count once, because they may be holes.
         volume: the status of each entry in the volume.
         equal: the paths that need no restore.
         directories: those of the backup that exist with another owner, mode or attributes.
@@ -44,6 +48,7 @@ class Sides:
     """
 
     backup: dict[str, int] = field(default_factory=dict)
+    sizes: dict[str, int] = field(default_factory=dict)
     volume: dict[str, os.stat_result] = field(default_factory=dict)
     equal: set[str] = field(default_factory=set)
     directories: list[Item] = field(default_factory=list)
@@ -69,8 +74,10 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     paths: Sequence[str],
     exclude: Sequence[str],
     leave_out: Sequence[str],
+    clear: Sequence[str],
     prefer: str,
     exact: bool,
+    earlier_archive: Mapping[str, str] | None,
     saved_at: int | None,
 ) -> Fields:
     """Restore and verify the files under the paths, and return the fields of ``RestoredFiles``.
@@ -78,8 +85,10 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     Args:
         exclude: the patterns of what the backup or the save has left out. It is not deleted.
         leave_out: the files and directories that are neither restored nor deleted.
+        clear: those of ``leave_out`` that are emptied all the same.
         prefer: the side that wins if files differ: ``backup`` or ``existing``. If it is empty, they are refused.
         exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
+        earlier_archive: the one that the volume was just filled from. A file that is the same in both is not read.
         saved_at: when the save of the volume began, in nanoseconds since 1970. What that save does not have is neither
             replaced nor deleted. None if nothing has to be saved.
     """
@@ -87,10 +96,14 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         stored = opened.archive(archive, archive_id)
         mounts = list_inner_mounts()
         problems = _describe_covered(stored, paths, leave_out, mounts)
+        cleared = _list_cleared(clear, others=[*mounts, *set(leave_out).difference(clear)])
         leave_out = [*leave_out, *mounts]
-
         walk = Walk(repository.controller, [*exclude, *map(as_pattern, leave_out)])
-        sides = _read_sides(stored, paths, leave_out, walk, compares_content=True)
+
+        known = {}
+        if earlier_archive:
+            known = _list_contents(opened.archive(earlier_archive["archive"], earlier_archive["archive_id"]))
+        sides = _read_sides(stored, paths, leave_out, walk, needs_reading=partial(_differs_from, known))
 
         excluded = []
         if prefer == "backup":
@@ -105,20 +118,26 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         kept = sides.volume.keys() - sides.equal - {*writes, *removals}
 
         def find_unsaved() -> str:
-            return "" if saved_at is None else format_names(_changed_since(saved_at, writes, removals, walk))
+            if saved_at is None:
+                return ""
+
+            changed = _changed_since(saved_at, writes, removals, walk)
+            return format_names(changed + _changed_since(saved_at, [], cleared, Walk(repository.controller)))
 
         files = 0
+        damaged = []
         unsaved = find_unsaved()
         was_interrupted = status_of(STAGING) is not None
-        if not unsaved and (writes or removals or was_interrupted):
+        if not unsaved and (writes or removals or cleared or was_interrupted):
             with open_staging():
                 extraction = fill_staging(stored, writes)
                 staged = [name for name in writes if name not in extraction.refused]
 
                 unsaved = find_unsaved()  # the extraction may have taken hours
                 if not unsaved:
-                    publish_staged(staged, removals, logs=sides.logs)
+                    publish_staged(staged, [*removals, *cleared], logs=sides.logs)
             files = extraction.files
+            damaged = extraction.damaged
             problems += extraction.describe_problems()
 
         if unsaved:
@@ -132,6 +151,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     return {
         "files": files,
         "problems": problems,
+        "damaged": format_names(damaged),
         "kept": format_names(sorted(kept)),
         "deleted": format_names(added),
         "excluded": format_names(excluded),
@@ -149,10 +169,13 @@ def find_conflicts(
 
     with repository.open() as opened:
         walk = Walk(repository.controller, list(map(as_pattern, leave_out)))
-        sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk, compares_content=False)
+        sides = _read_sides(opened.archive(archive, archive_id), paths, leave_out, walk, needs_reading=lambda *_: False)
 
     writes, stale_logs = select_changes(sides, prefer="backup")
-    return {"names": format_names([name for name in (*writes, *stale_logs) if name in sides.volume])}
+    return {
+        "names": format_names([name for name in (*writes, *stale_logs) if name in sides.volume]),
+        "needed_bytes": sum(sides.sizes.get(name, 0) for name in writes),
+    }
 
 
 # Comparing both sides
@@ -176,8 +199,25 @@ def _describe_covered(
     return [f"not restored, because something is mounted there: {format_names(covered)}"] if covered else []
 
 
+def _list_contents(archive: VolumeArchive) -> dict[str, bytes]:
+    return {item.path: _digest(chunks) for item, chunks in archive.contents() if stat.S_ISREG(item.mode)}
+
+
+def _digest(chunks: Chunks) -> bytes:
+    return hashlib.sha256(b"".join(chunk.id for chunk in chunks)).digest()
+
+
+def _differs_from(known: Mapping[str, bytes], item: Item, chunks: Chunks) -> bool:
+    return item.path not in known or known[item.path] != _digest(chunks)
+
+
 def _read_sides(
-    archive: VolumeArchive, paths: Sequence[str], leave_out: Sequence[str], walk: Walk, *, compares_content: bool
+    archive: VolumeArchive,
+    paths: Sequence[str],
+    leave_out: Sequence[str],
+    walk: Walk,
+    *,
+    needs_reading: Callable[[Item, Chunks], bool],
 ) -> Sides:
     is_requested = selection(paths)
     # Any requested path may turn out to be a database or a log, so the files that would go with it are read too.
@@ -188,7 +228,7 @@ def _read_sides(
     for item, chunks in archive.contents():
         is_selected = is_requested(item.path) or item.path in companions
         if is_selected and not is_below(item.path, leave_out):
-            _add_item(sides, archive, item, chunks, compares_content=compares_content)
+            _add_item(sides, archive, item, chunks, compares_content=needs_reading(item, chunks))
             first_chunks[item.path] = chunks[:1]
 
     for name in (*paths, *companions):
@@ -211,6 +251,7 @@ def _read_sides(
 
 def _add_item(sides: Sides, archive: VolumeArchive, item: Item, chunks: Chunks, *, compares_content: bool) -> None:
     sides.backup[item.path] = item.mode
+    sides.sizes[item.path] = 0 if is_hard_link(item) else sum({chunk.id: chunk.size for chunk in chunks}.values())
     status = status_of(item.path)
     if status is None:
         return
@@ -264,6 +305,25 @@ def _without_log_suffix(name: str) -> str:
 
 
 # Deciding what to change
+
+
+def _list_cleared(paths: Sequence[str], *, others: Sequence[str]) -> list[str]:
+    """Return the entries whose removal empties the paths. A directory itself stays, because a pod may mount it."""
+    _refuse_any(
+        [name for name in others if is_below(name, paths)],
+        "another file system or volume is among the files of the database",
+        "unmount it, then restore again",
+    )
+
+    entries = []
+    for path in paths:
+        status = status_of(path)
+        if status and stat.S_ISDIR(status.st_mode):
+            entries += [str(entry) for entry in Path(path).iterdir() if str(entry) not in NEVER_BACKED_UP]
+        elif status:
+            entries.append(path)
+
+    return sorted({name for name in entries if set(entries).isdisjoint(parents(name))})
 
 
 def _renew_databases_with_foreign_logs(sides: Sides) -> None:
