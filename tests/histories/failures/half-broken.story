@@ -3,7 +3,7 @@ owner: set-up nodes=2
 
 app1: deploy database=postgres  # the server does not start
 app2: deploy database=postgres  # the server has no replicas
-app3: deploy node=two  # the claim is on a node that is gone
+app3: deploy node=two  # the claim is on a node that is gone; the pod is pinned there, so only the files come back
 
 app1: write
 app2: write
