@@ -241,6 +241,7 @@ class DesiredMachine:
         role: ``SERVER`` or ``AGENT`` for a node, or ``ETCD`` for a member of an external etcd.
         firewalls: names of firewalls in ``DesiredResources.firewalls``.
         primary_addresses: names of the old machine's Primary IPs to take over.
+        private_address: the old machine's address in the private network to take over; empty for any.
         old_addresses: the old machine's public addresses according to the provider.
         swap: bytes of swap space.
         ssh_port: the port of sshd, or None for the default.
@@ -260,6 +261,7 @@ class DesiredMachine:
     public_ipv4: bool = True
     public_ipv6: bool = True
     primary_addresses: tuple[str, ...] = ()
+    private_address: str = ""
     old_addresses: tuple[str, ...] = ()
     swap: int = 0
     ssh_port: int | None = None

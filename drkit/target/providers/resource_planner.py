@@ -309,8 +309,7 @@ class _ResourcePlanner:
         """
         recorded = {self._new_names[machine.name]: machine for machine in self._machines if machine.old_server}
         machines = [
-            replace(spec, firewalls=self._firewalls(recorded[spec.name])) if spec.name in recorded else spec
-            for spec in desired.servers
+            self._in_place_of(recorded[spec.name], spec) if spec.name in recorded else spec for spec in desired.servers
         ]
         machines = [spec if spec.public_ipv4 or spec.public_ipv6 else replace(spec, firewalls=()) for spec in machines]
         used_firewalls = {name for spec in machines for name in spec.firewalls}
@@ -330,6 +329,17 @@ class _ResourcePlanner:
             balancers=tuple(balancers),
             keeps_other_nodes=True,
         )
+
+    def _in_place_of(self, old: _Machine, spec: DesiredMachine) -> DesiredMachine:
+        spec = replace(spec, firewalls=self._firewalls(old))
+
+        # The other nodes, and whatever else calls the API, know a k3s server by its private address.
+        network = self._choose_recorded("networks", self._target.network, setting="network") or {}
+        for attachment in old.old_server.get("private_net", ()):
+            if spec.role == SERVER and attachment["network"] == network.get("id"):
+                return replace(spec, private_address=attachment["ip"])
+
+        return spec
 
     def unprotected_machines(self) -> list[str]:
         """Return the names of the public machines that inherit no Hetzner firewall."""

@@ -146,6 +146,14 @@ class ContainerBackend:
             self._container(server_id).rename(container_name)
             self._container_names[server_id] = container_name
 
+    def readdress(self, server_id: int, address: str) -> bool:
+        with _translate_docker_errors():
+            network = self._engine.networks.get(self._lab.network)
+            network.disconnect(self._container(server_id))
+            network.connect(self._container(server_id), ipv4_address=address)
+
+        return True
+
     def remove(self, server_id: int) -> None:
         with _translate_docker_errors():
             if server_id not in self._container_names:

@@ -414,6 +414,10 @@ def _start_action(  # noqa: PLR0911 - one for each collection
     match (collection, command):
         case ("servers", "poweron" | "poweroff" | "reset"):
             return server_handlers.start_power_action(project, resource, command)
+        case ("servers", "attach_to_network"):
+            return server_handlers.attach_to_network(project, resource, body)
+        case ("servers", "detach_from_network"):
+            return server_handlers.detach_from_network(project, resource, body)
         case ("load_balancers", _):
             return start_balancer_action(project, resource, command, body)
         case ("firewalls", "set_rules" | "remove_from_resources"):

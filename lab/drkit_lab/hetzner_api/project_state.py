@@ -168,6 +168,10 @@ class CloudBackend(Protocol):
         """Rename a Hetzner server without changing its hostname."""
         ...
 
+    def readdress(self, server_id: int, address: str) -> bool:
+        """Give a Hetzner server that is off a private address. Return whether that is now its public one too."""
+        ...
+
     def remove(self, server_id: int) -> None:
         """Delete a Hetzner server and its disks."""
         ...

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from drkit_lab.hetzner_api import product_catalog
@@ -294,6 +294,53 @@ def start_power_action(project: SimulatedProject, server: Document, command: str
         work=switch_power,
         effect=lambda: server.update(status=final_status),
     )
+    return {"action": action.document()}
+
+
+def attach_to_network(project: SimulatedProject, server: Document, body: Document) -> Document:
+    """Handle ``POST /servers/{id}/actions/attach_to_network``. Only a Hetzner server that is off is simulated."""
+    network = project.get_resource("networks", int(body["network"]))
+    if server["id"] in network["servers"]:
+        raise ErrorResponse(422, "server_already_attached", "the server is already attached to the network")
+
+    members = (*project.resources["servers"].values(), *project.resources["load_balancers"].values())
+    attachments = [attachment for member in members for attachment in member["private_net"]]
+    address = body.get("ip") or project.backend.reserve("").private
+    if any((attachment["network"], attachment["ip"]) == (network["id"], address) for attachment in attachments):
+        raise ErrorResponse(422, "ip_not_available", "the provided network IP is not available")
+
+    def attach() -> None:
+        network["servers"].append(server["id"])
+        server["private_net"].append({"network": network["id"], "ip": address, "alias_ips": [], "mac_address": ""})
+
+    return _change_address(project, server, "attach_to_network", address, attach)
+
+
+def detach_from_network(project: SimulatedProject, server: Document, body: Document) -> Document:
+    """Handle ``POST /servers/{id}/actions/detach_from_network``. Only a Hetzner server that is off is simulated."""
+    network = project.get_resource("networks", int(body["network"]))
+    if server["id"] not in network["servers"]:
+        raise ErrorResponse(422, "server_not_attached_to_network", "the server is not attached to the network")
+
+    def detach() -> None:
+        network["servers"].remove(server["id"])
+        server["private_net"] = [item for item in server["private_net"] if item["network"] != network["id"]]
+
+    return _change_address(project, server, "detach_from_network", project.backend.reserve("").private, detach)
+
+
+def _change_address(
+    project: SimulatedProject, server: Document, command: str, address: str, effect: Callable[[], None]
+) -> Document:
+    if server["status"] != "off":
+        raise ErrorResponse(404, "not_found", f"this stand-in does not support {command} for a running server")
+
+    def readdress() -> None:
+        is_also_public = project.backend.readdress(server["id"], address)
+        if is_also_public and server["public_net"]["ipv4"]:
+            server["public_net"]["ipv4"]["ip"] = address
+
+    action = project.start_action(command, ("server", server["id"]), work=readdress, effect=effect)
     return {"action": action.document()}
 
 

@@ -9,11 +9,14 @@ import pytest
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.target.providers import naming
 from drkit.target.providers.base import ADOPTED, CREATED
+from drkit.target.providers.hetzner.cloud_api import require_resource
 from drkit.target.providers.hetzner.provider import HetznerProvider
+from drkit.target.providers.resource_planner import plan_resources
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import (
+    KEY,
     RESTORE,
     RecordingReporter,
     client,
@@ -23,6 +26,7 @@ from tests.support.hetzner.old_cluster import (
     requested_resources,
 )
 from tests.support.hetzner.restore_steps import run_restore_steps
+from tests.support.partial_topology import as_topology
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -148,6 +152,36 @@ def test_replace_renames_old_servers_and_destroy_reverts_it(api: HetznerStandIn,
         assert after["servers"][name].pop("status") == "off"
         before["servers"][name].pop("status")
     assert after == before
+
+
+@pytest.mark.parametrize("old_server", ["off", "deleted", "deleted, and its address is in use"])
+def test_repaired_k3s_server_takes_over_its_private_address(
+    api: HetznerStandIn, provider: HetznerProvider, old_server: str
+) -> None:
+    topology = as_topology(create_old_cluster(api))
+    lost = old_cluster.target(servers=["k3s-mgr"], agents=[])
+    desired = plan_resources(topology, lost, RESTORE, [KEY], section="", replace=True, keeps_other_nodes=True)
+
+    servers = client(api).servers
+    old = require_resource(servers, "k3s-mgr")
+    (attachment,) = old.private_net or []
+    old.power_off().wait_until_finished()
+    if old_server != "off":
+        old.delete().wait_until_finished()
+
+    is_in_use = old_server.endswith("in use")
+    if is_in_use:
+        other = require_resource(servers, "k3s-w1")
+        other.power_off().wait_until_finished()
+        other.detach_from_network(attachment.network).wait_until_finished()
+        other.attach_to_network(attachment.network, attachment.ip).wait_until_finished()
+
+    provider.ensure_shared_resources(desired)
+    created = provider.ensure_machine(desired, "k3s-mgr")
+
+    assert len(created.private) == 1
+    assert (attachment.ip in created.private) is not is_in_use
+    assert provider.ensure_machine(desired, "k3s-mgr") == created
 
 
 def test_name_of_an_unrelated_server_is_not_taken_over(api: HetznerStandIn, provider: HetznerProvider) -> None:

@@ -50,6 +50,9 @@ class MemoryBackend:
     def rename(self, server_id: int, name: str) -> None:
         """Do nothing: only the project tracks names."""
 
+    def readdress(self, server_id: int, address: str) -> bool:  # noqa: ARG002 - only the project tracks addresses
+        return False
+
     def remove(self, server_id: int) -> None:
         self.running.discard(server_id)
         self.specs.pop(server_id, None)

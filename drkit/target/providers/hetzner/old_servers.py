@@ -5,12 +5,14 @@
 - ``fence``, in the step of that name, removes them from the load balancer, cuts their power and detaches their volumes.
 - ``release_addresses`` and ``free_name`` act only with ``--replace``, while the network and the new servers are
   created. They hand an old server's Primary IPs and name to its replacement, and power it off if it still runs.
+  In a repair, a k3s server also hands over its private address.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import ProviderFailed
@@ -189,6 +191,11 @@ def free_name(api: HetznerApi, desired: DesiredResources, name: str) -> None:
             original = OriginalPrimaryIp(assignee_id=id_of(server))
             address.update(labels=naming.mark_changed(desired.restore_id, labels_of(address), original))
             api.run_action(address.unassign)
+
+    for attachment in server.private_net or ():
+        if attachment.ip == desired.server(name).private_address:
+            detach = partial(server.detach_from_network, attachment.network)
+            api.run_action(detach, ignore=["server_not_attached_to_network"])
 
     retired_name = naming.retired_name(name, desired.restore_id)
     _log.info("renaming the old Hetzner server %s to %s: its replacement takes the name", name, retired_name)

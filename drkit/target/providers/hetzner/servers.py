@@ -108,6 +108,7 @@ def ensure_machine(api: HetznerApi, lookups: SharedLookups, desired: DesiredReso
             else:
                 api.wait_for_actions(existing.get_actions(status=["running"]))
 
+            _take_private_address(api, desired, desired.server(name))
             return _wait_until_running(api, name)
         except ProviderFailed as error:
             # Only a failed creation is repeated. The next call of _adopt deletes what it has left behind.
@@ -171,6 +172,10 @@ def _prepare_order(
     # Servers with the same firewalls and placement group have the same options.
     options_key = (spec.firewalls, spec.placement_group)
     shared_options = lookups.get(options_key, lambda: _shared_options(api, desired, spec))
+
+    # An order cannot choose a private address. So the server joins the network afterwards, before its first boot.
+    if spec.private_address:
+        shared_options = shared_options | {"networks": None, "start_after_create": False}
 
     labels = naming.mark_created(desired.restore_id, spec.labels, desired.expires)
     labels[naming.NODE_NAME] = spec.node_name
@@ -276,6 +281,26 @@ def _try_create(api: HetznerApi, order: _ServerOrder, choice: ServerChoice) -> b
         api.reporter.warn(f"{spec.name} is in {choice.location}: {warning}")
 
     return True
+
+
+def _take_private_address(api: HetznerApi, desired: DesiredResources, spec: DesiredMachine) -> None:
+    """Attach a new Hetzner server to the network under the address that it should have, or else under any."""
+    if not (spec.private_address and desired.network):
+        return
+
+    server = require_resource(api.client.servers, spec.name)
+    if server.private_net:
+        return
+
+    attach = partial(server.attach_to_network, require_resource(api.client.networks, desired.network.name))
+    try:
+        api.run_action(partial(attach, spec.private_address), ignore=["server_already_attached"])
+    except ProviderFailed as error:
+        if error.code != "ip_not_available":
+            raise
+
+        api.reporter.warn(f"{spec.name} gets a new private address, because {spec.private_address} is in use")
+        api.run_action(attach, ignore=["server_already_attached"])
 
 
 def _wait_until_running(api: HetznerApi, name: str) -> BoundServer:
