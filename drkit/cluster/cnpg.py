@@ -95,6 +95,16 @@ def current_primary(kube: KubeApi, cluster: Ref) -> PostgresInstance | str:
     return choose_primary(cluster, view, pods)
 
 
+def has_ready_instance(kube: KubeApi, cluster: Ref) -> bool:
+    """Return whether any instance is ready, as one is during a failover.
+
+    Raises:
+        SourceFailed: the cluster does not exist.
+    """
+    view, pods = _get_cluster_and_pods(kube, cluster)
+    return bool(ready_instances(cluster, view, pods))
+
+
 def barman_archive(cluster: Object) -> str:
     """Return where a Cluster archives its WAL with Barman, built in or as a plugin; empty if it does not.
 

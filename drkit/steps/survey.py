@@ -19,7 +19,7 @@ class FoundData(Value):
     kept: str = ""
     """The data that has survived the mistake, in words for the preview. The source is then not loaded."""
     broken: str = ""
-    """Why a database server cannot be dumped. Its files are then saved and removed, and it starts as a new server."""
+    """Why a database server cannot be dumped. Its files are then saved or kept, and it starts as a new server."""
     lost_claim: dict[str, Any] = {}
     """The manifest of a claim whose volume is on a node that the cluster no longer has."""
     old_volume: str = ""

@@ -4,13 +4,18 @@ An undo usually saves a dump of the live data, and loads the backup through the 
 stopped instead. The files of its volume are saved, and its data directory is emptied. It then starts as a new server
 and gets the dump, as it does after its namespace was deleted.
 
-That replaces all databases of the server, so the request must name them all.
+A broken cluster of CloudNativePG is created again on new volumes, and its old ones are kept.
+
+Both replace all databases of the server, so the request must name them all.
 """
 
 from collections.abc import Collection, Mapping
 from functools import partial
 
+from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.resources import CLUSTERS
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.restore.open_backups import Backups
@@ -36,10 +41,13 @@ def find_broken_servers(backups: Backups, context: RestoreContext, failed_dumps:
         PreflightFailed: the server cannot be replaced without changing more than the request names.
     """
     loads_by_server: dict[Ref, list[Step]] = {}
+    loads_by_cluster: dict[Ref, list[Step]] = {}
     for step in context.plan.steps:
         location = step.data_location(context)
         if location and location.server:
             loads_by_server.setdefault(location.server, []).append(step)
+        elif location and location.cluster:
+            loads_by_cluster.setdefault(location.cluster, []).append(step)
 
     broken: dict[str, str] = {}
     for server, loads in loads_by_server.items():
@@ -47,7 +55,33 @@ def find_broken_servers(backups: Backups, context: RestoreContext, failed_dumps:
             volumes = _require_replaceable(backups, context, server, loads, reason)
             broken |= dict.fromkeys((*volumes, *(load.source for load in loads)), reason)
 
+    for cluster, loads in loads_by_cluster.items():
+        if reason := _find_reason_of_cluster(context, cluster, loads, failed_dumps):
+            _require_entire_server(context, cluster, loads[0], reason)
+            if f"{MANIFESTS_SOURCE}/{cluster.namespace}" not in context.request.only:
+                raise AlsoNeeded(reason, f"{MANIFESTS_SOURCE}/{cluster.namespace}")
+
+            broken |= dict.fromkeys((load.source for load in loads), reason)
+
     return broken
+
+
+def _find_reason_of_cluster(
+    context: RestoreContext, cluster: Ref, loads: list[Step], failed_dumps: Collection[str]
+) -> str:
+    live = context.shared(LiveObjects)
+    if context.request.new_name or not live.get(cluster.namespace, CLUSTERS.object_path(*cluster)):
+        return ""
+
+    if any(load.source in failed_dumps for load in loads):
+        return f"the dump of {cluster} fails"
+    if cnpg.has_ready_instance(live.api, cluster):
+        return ""
+
+    reason = f"no instance of {cluster} is ready"
+    if unready := [node.name for node in NodeView.read_all(live.api) if not node.ready]:
+        raise PreflightFailed(f"{reason}, and neither is the node {unready[0]}", "repair that first: drkit restore")
+    return reason
 
 
 def _find_reason(context: RestoreContext, server: Ref, loads: list[Step], failed_dumps: Collection[str]) -> str:
@@ -86,19 +120,23 @@ def _restores_object(context: RestoreContext, workload: Ref, kind: str) -> bool:
     return any((entry.kind.kind, Ref(entry.namespace, entry.name)) == (kind, workload) for entry in entries)
 
 
+def _require_entire_server(context: RestoreContext, server: Ref, load: Step, reason: str) -> None:
+    if others := ", ".join(sorted(load.databases_not_loaded(context))):
+        raise PreflightFailed(
+            f"{reason}; it can only be replaced entirely, and it also has {others}",
+            f"to restore all its databases: drkit undo {server}",
+        )
+
+    if context.request.keep_added:
+        raise PreflightFailed(f"{reason}; it can only be replaced entirely", "repeat the command without --keep-added")
+
+
 def _require_replaceable(
     backups: Backups, context: RestoreContext, server: Ref, loads: list[Step], reason: str
 ) -> Collection[str]:
     """Return the volumes with the server's files, or raise the reason why the undo must not remove those."""
     first = loads[0]
-
-    if others := ", ".join(sorted(first.databases_not_loaded(context))):
-        raise PreflightFailed(
-            f"{reason}; it can only be replaced entirely, and it also has {others}",
-            f"to restore all its databases: drkit undo {server}",
-        )
-    if context.request.keep_added:
-        raise PreflightFailed(f"{reason}; it can only be replaced entirely", "repeat the command without --keep-added")
+    _require_entire_server(context, server, first, reason)
 
     requested = _requested_volumes(context, first.source)
     location = first.data_location(context)

@@ -96,6 +96,44 @@ def remove_old_cluster(
     return replacement.warnings
 
 
+def retire_cluster(api: KubeApi, cluster: Ref) -> list[str]:
+    """Delete a Cluster beside a running operator, but not its Secrets or files. Return its PersistentVolumes.
+
+    Raises:
+        RestoreFailed: its instances do not stop.
+    """
+    dependents = find_dependents(
+        cluster,
+        existing=None,
+        secrets=_list_in_namespace(api, SECRETS, cluster),
+        pods=(),
+        claims=_list_in_namespace(api, CLAIMS, cluster),
+        volumes=list_items(api, VOLUMES.path),
+    )
+
+    volumes = [fields.name(volume) for volume in dependents.volumes]
+    for name in volumes:
+        api.patch(VOLUMES.object_path("", name), {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
+
+    for operation in _orphan_secrets(cluster, dependents.secrets):
+        perform_operation(api, operation)
+
+    api.delete(CLUSTERS.object_path(*cluster))
+    for claim in dependents.claims:
+        api.delete(CLAIMS.object_path(*fields.namespaced_name(claim)))
+
+    # A claim stays until its pod has ended. The replacement uses the same names.
+    def check_removed() -> None:
+        if find_cluster_claims(cluster, _list_in_namespace(api, CLAIMS, cluster)):
+            raise NotReady
+
+    hint = f"inspect them: kubectl get pods -n {cluster.namespace}"
+    subject = f"the instances of {cluster} to stop"
+    wait_for(subject, check_removed, seconds=PRIMARY_TIMEOUT_SECONDS, error=RestoreFailed, hint=hint)
+
+    return volumes
+
+
 def create_cluster(
     api: KubeApi, cluster: Ref, restore_id: str, replacement: ReplacementCluster | None = None
 ) -> PostgresInstance:

@@ -4,13 +4,13 @@ The new Cluster's manifest, the *replacement*, is the original with another boot
 
 - ``ETCD``: an earlier step has removed the Cluster of the restored datastore, and recorded its replacement.
 - ``MANIFESTS``: the replacement is built from the exported objects, and the Cluster's Poolers are created with it.
-- ``PARTIAL``: the replacement is built likewise, but a Cluster that still exists is left alone.
+- ``PARTIAL``: the replacement is built likewise, but a Cluster that still exists is left alone, unless it is broken.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -28,11 +28,17 @@ from drkit.sources.objects.restore.cnpg_objects import CreatedCluster
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.selection import ObjectEntry, object_selector
 from drkit.sources.objects.restore.steps import by_selector, try_apply
-from drkit.sources.postgres.restore.cnpg_recreate import PRIMARY_TIMEOUT_SECONDS, create_cluster, is_created_by
+from drkit.sources.postgres.restore.cnpg_recreate import (
+    PRIMARY_TIMEOUT_SECONDS,
+    create_cluster,
+    is_created_by,
+    retire_cluster,
+)
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
 from drkit.sources.postgres.restore.database_steps import planned_databases, planned_loads
 from drkit.sources.volumes.storage_waits import awaiting_storage
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
+from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.request import RestoreMode
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import MANIFESTS_SOURCE
@@ -51,6 +57,8 @@ class RecreateCluster(Step):
     prepares_retry = True
 
     cluster: Ref
+    broken: str = ""
+    """Why an undo cannot use the Cluster that exists, and so replaces it."""
 
     @property
     def subject(self) -> str:
@@ -89,6 +97,13 @@ class RecreateCluster(Step):
                 "change the Cluster before the next backup, or name each of its databases with --give-up",
             )
 
+    def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:  # noqa: ARG002 - the survey has looked
+        if self.broken:
+            yield PlannedChange(
+                f"replace the Cluster {self.cluster} with all its databases, because {self.broken};"
+                " keep its files in their PersistentVolumes"
+            )
+
     def run(self, call: StepCall) -> CreatedCluster:
         if self.is_deployed(call.context):
             self._wait_for_primary(call)
@@ -96,6 +111,10 @@ class RecreateCluster(Step):
 
         if call.context.plan.mode is RestoreMode.ETCD:
             return self._create(call, None)  # the replacement was recorded when the old Cluster was removed
+
+        if self.broken:
+            self._remove_broken(call)
+            return self._create(call, self._build_replacement(call))
 
         if call.context.plan.mode is RestoreMode.PARTIAL:
             live = get_if_exists(admin_api(call), CLUSTERS.object_path(*self.cluster))
@@ -106,6 +125,18 @@ class RecreateCluster(Step):
 
         created = self._create(call, self._build_replacement(call))
         return created.replace(refused=by_selector(self._create_poolers(call)))
+
+    def _remove_broken(self, call: StepCall) -> None:
+        api = admin_api(call)
+        live = get_if_exists(api, CLUSTERS.object_path(*self.cluster))
+        if live and is_created_by(live, call.context.restore_id):
+            return
+
+        for volume in retire_cluster(api, self.cluster):
+            call.note(
+                f"the previous files of {self.cluster} are kept in the PersistentVolume {volume};"
+                " delete it and its files when you no longer need them"
+            )
 
     def _wait_for_primary(self, call: StepCall) -> None:
         def check_primary() -> None:

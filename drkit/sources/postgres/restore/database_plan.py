@@ -212,7 +212,7 @@ def _name_barman_archive(draft: PlanDraft, cluster: Ref, databases: Sequence[Sou
         )
 
 
-def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[SourceEntry]) -> None:
+def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Sequence[SourceEntry]) -> None:
     request = draft.request
     cluster = request.renamed(original)
     roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
@@ -223,7 +223,8 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
         from drkit.sources.postgres.restore.cnpg_step import RecreateCluster  # noqa: PLC0415 - slow to import
 
         draft.pending.clusters.append(cluster)
-        after = [draft.add(RestorePhase.DATA, RecreateCluster(cluster=cluster, source=roles))]
+        broken = max(draft.survey.data_of(source.name).broken for source in databases)
+        after = [draft.add(RestorePhase.DATA, RecreateCluster(cluster=cluster, source=roles, broken=broken))]
 
     if roles:
         # A role that was dropped on purpose must not come back with an unrelated database.

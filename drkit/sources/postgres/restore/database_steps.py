@@ -303,10 +303,15 @@ class LoadDatabase(DatabaseStep):
         return find_obstacle(destination.find_primary) if isinstance(destination, PodDestination) else ""
 
     def databases_not_loaded(self, context: RestoreContext) -> set[str]:
-        recorded = DumpDetails.of(context.sources[self.source]).pod_server
-        loaded = {load.database for load in planned_loads(context.plan, self.cluster)}
+        if recorded := DumpDetails.of(context.sources[self.source]).pod_server:
+            databases = set(recorded.databases)
+        else:
+            prefix = self.source.removesuffix(self.database)
+            backed_up = context.catalog.find(context.plan.point_of(self.source)).sources
+            databases = {source.name.removeprefix(prefix) for source in backed_up if source.name.startswith(prefix)}
 
-        return set(recorded.databases if recorded else ()) - loaded - {"postgres"}
+        loaded = {load.database for load in planned_loads(context.plan, self.cluster)}
+        return databases - loaded - {"postgres"}
 
     def _source_of_new_name(self, context: RestoreContext) -> str:
         """Return the source of the database that ``--as`` names, if backups include it."""
@@ -373,7 +378,9 @@ class LoadDatabase(DatabaseStep):
         namespace = self.cluster.namespace
         if live.get(namespace, PostgresView.resource.object_path(*self.cluster)):
             # In a new cluster, it may wait for a missing Secret. Without a primary, the result is the reason.
-            if context.policies.fills_new_cluster and isinstance(cnpg.current_primary(live.api, self.cluster), str):
+            is_new = context.policies.fills_new_cluster
+            is_waiting = is_new and isinstance(cnpg.current_primary(live.api, self.cluster), str)
+            if is_waiting or context.survey.data_of(self.source).broken:
                 return None
             return PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
 
