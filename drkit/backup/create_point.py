@@ -437,7 +437,6 @@ class _NewPoint:
             sources=entries,
             versions={"drkit": __version__},
             warnings=tuple(shorten(warning) for warning in first_lines(self._warnings, _MAX_WARNINGS)),
-            volumes=inventory.uncovered,
             applications=inventory.applications,
             inventory_error=shorten(inventory.error),
             without_databases=inventory.without_databases,

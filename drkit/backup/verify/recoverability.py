@@ -22,7 +22,7 @@ from drkit.sources.kinds import expected_sources, find_kind
 from drkit.vault.points import selection
 from drkit.vault.points.applications import Application
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry, UncoveredVolume
+from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import ExpectedSources
 
@@ -98,7 +98,6 @@ class Recoverability(Value):
     problems: tuple[str, ...]
     problem_codes: dict[str, str] = Field(default={}, exclude=True)
     """``UNSEALED`` or ``INCOMPLETE``, for those ``problems`` that ``drkit status`` does not report as they are."""
-    volumes: tuple[UncoveredVolume, ...]
     applications: tuple[Application, ...] = ()
     """As the newest backup of the cluster has found them."""
     inventory_error: str = ""
@@ -109,8 +108,7 @@ def assess_recoverability(
 ) -> Recoverability:
     """Return the status of each source that is configured, was ever complete or is in the newest point.
 
-    ``descriptor`` is that of ``Catalog.newest_cluster_point``, and supplies the applications and the volumes that no
-    source backs up. With None, none are listed.
+    ``descriptor`` is that of ``Catalog.newest_cluster_point``, and supplies the applications.
     """
     points = catalog.points
     configured = expected_sources(config)
@@ -129,7 +127,6 @@ def assess_recoverability(
         sources=tuple(_source_status(name, points, now, configured) for name in names),
         problems=tuple(problem.message for problem in problems),
         problem_codes={problem.message: problem.code for problem in problems if problem.code},
-        volumes=descriptor.volumes if descriptor else (),
         applications=_with_outcomes(descriptor) if descriptor else (),
         inventory_error=descriptor.inventory_error if descriptor else "",
     )

@@ -46,9 +46,8 @@ from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.workloads.claims import affinity_hostnames
 from drkit.cluster.workloads.pod_specs import controller_identity, pod_spec
 from drkit.common.values import Ref
+from drkit.restore.rebuild.lost_claims import LostClaim, describe_claims
 from drkit.sources.objects.restore.adapt_volumes import for_local_path, is_on_node_disk, move_static_volume
-from drkit.sources.volumes.uncovered import describe_claims
-from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]
 """The objects of each of ``CLEANUP_KINDS``; empty for kinds that the API does not serve."""
@@ -110,7 +109,7 @@ class CleanupPlan:
     """
 
     operations: tuple[Operation, ...]
-    lost: tuple[UncoveredVolume, ...]
+    lost: tuple[LostClaim, ...]
     warnings: tuple[str, ...]
     refused: Mapping[str, str] = field(default_factory=dict)
     """After the cleanup: the reason for each claim that could not be recreated."""
@@ -142,7 +141,7 @@ def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan
     return CleanupPlan(operations=operations, lost=tuple(lost), warnings=warnings)
 
 
-def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
+def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[LostClaim]:
     """Return the claims to recreate, each with the workloads that use it."""
     claims = [claim for claim in _claims_on_old_disks(objects, request) if not _is_terminating(claim)]
     volumes = describe_claims(claims, objects[PODS], objects[STATEFUL_SETS])

@@ -19,6 +19,7 @@ from drkit.service.monitor.job_events import REHEARSAL
 from drkit.service.status.facts import DrillFacts, JobFacts, RestoreFacts, VaultFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.model import VERDICT_BY_SEVERITY, VERDICTS, AssessedSource, ClusterStatus
+from drkit.vault.points.applications import uncovered_volumes
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, RESTORED
 
@@ -100,7 +101,9 @@ def _set_summary(gauges: _Gauges, status: ClusterStatus) -> None:
     for severity, verdict in VERDICT_BY_SEVERITY.items():
         count = sum(finding.severity is severity for finding in status.findings)
         gauges.labelled(severity=verdict).set("findings", count, "Number of status findings by severity.")
-    gauges.set("uncovered_volumes", len(status.volumes), "Number of volumes that are not backed up.")
+    gauges.set(
+        "uncovered_volumes", len(uncovered_volumes(status.applications)), "Number of volumes that are not backed up."
+    )
 
     if status.recovery is not None:
         works = not any(finding.is_failure for finding in status.recovery.findings)

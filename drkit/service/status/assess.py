@@ -57,6 +57,7 @@ from drkit.service.status.verification import (
     last_verification,
     verification_age_limit,
 )
+from drkit.vault.points.applications import uncovered_volumes
 
 
 def assess_status(facts: StatusFacts) -> ClusterStatus:
@@ -101,7 +102,7 @@ def _is_restorable(facts: StatusFacts, findings: Sequence[Finding]) -> Restorabl
     obstacles = [finding.message for finding in findings if finding.severity is Severity.CRITICAL]
     obstacles += [finding.message for finding in facts.targets if finding.is_failure]
     obstacles += [finding.message for finding in check_volume_repositories(facts)]
-    obstacles += [f"the volume {volume} is not backed up" for volume in facts.status.volumes]
+    obstacles += [f"the volume {item.volume} is not backed up" for item in uncovered_volumes(facts.status.applications)]
 
     rehearsal = facts.rehearsals.latest
     if rehearsal and rehearsal.outcome is Outcome.FAILED:

@@ -16,14 +16,13 @@ from typing import TypeVar
 from drkit.backup.verify.recoverability import Recoverability
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
-from drkit.common.values import Ref
 from drkit.service.status.accepted_risks import RISK
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.findings import risk
 from drkit.service.status.model import ACCEPTABLE
 from drkit.sources.interfaces.source import Details
 from drkit.sources.kinds import namespace_of
-from drkit.vault.points.applications import VOLUME_TYPES, Application, DataItem, Protection
+from drkit.vault.points.applications import RELEASED_VOLUME, Application, DataItem, Protection, uncovered_volumes
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.site import Site
 
@@ -76,7 +75,7 @@ def check_coverage(facts: StatusFacts) -> Iterator[Finding]:
 
     for application in facts.status.applications:
         for item in application.all_data:
-            if item.protection is Protection.NOT_COVERED and item.type not in VOLUME_TYPES:
+            if item.protection is Protection.NOT_COVERED and not item.volume:
                 message = f"{application.name} has data in no backup: {item.type} {item.name}: {item.reason}"
                 yield _acceptable(
                     outside_risk(application.name, item.name), message, item.hint, "on a terminal, it offers a backup"
@@ -87,13 +86,13 @@ def check_coverage(facts: StatusFacts) -> Iterator[Finding]:
 
 
 def _check_volumes(facts: StatusFacts) -> Iterator[Finding]:
-    for volume in facts.status.volumes:
-        claim = Ref(volume.namespace, volume.claim)
-        message = f"the volume {volume} is not backed up: {volume.reason}"
+    for item in uncovered_volumes(facts.status.applications):
+        claim = item.volume
+        message = f"the volume {claim} is not backed up: {item.reason}"
 
         hint = f"drkit init --skip-volume {claim}  # if it needs no backup"
         has_backup = any(source.source == f"volumes/{claim}" and source.point for source in facts.status.sources)
-        if volume.has_lost_its_claim and has_backup:
+        if item.type == RELEASED_VOLUME and has_backup:
             hint = f"drkit undo volumes/{claim}  # or, if it needs no backup: drkit init --skip-volume {claim}"
         yield risk(f"volume/{claim}", message, hint)
 

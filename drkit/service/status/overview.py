@@ -91,9 +91,8 @@ def _assess(status: ClusterStatus, row: ApplicationStatus, existing: Iterable[As
 
     rehearsal = _rehearsal_outcome(status, row)
     has_doubtful_source = any(source.unknown or _has_failure(status, source.source) for source in sources)
-    has_uncovered_volume = any(volume.namespace == row.name for volume in status.volumes)
     has_uncovered_data = any(item.protection is Protection.NOT_COVERED for item in row.left_out)
-    misses_a_backup = has_uncovered_volume or has_uncovered_data or any(loss.seconds is None for loss in losses)
+    misses_a_backup = has_uncovered_data or any(loss.seconds is None for loss in losses)
 
     return row.replace(
         sources=names,

@@ -14,7 +14,6 @@ from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.retries import RESTART_SECONDS, outage, retry, while_unreachable
 from drkit.config.model import Config
 from drkit.vault.points.applications import Application
-from drkit.vault.points.descriptor import UncoveredVolume
 
 if TYPE_CHECKING:
     from drkit.cluster.views.nodes import NodeView
@@ -27,7 +26,6 @@ class InventoryReport:
     """What a backup records about the cluster's data, besides its sources."""
 
     applications: tuple[Application, ...] = ()
-    uncovered: tuple[UncoveredVolume, ...] = ()
     without_databases: bool = False
     warnings: tuple[str, ...] = ()
     error: str = ""

@@ -20,10 +20,8 @@ from drkit.sources.inventory.external_data import PodSettings, find_external_dat
 from drkit.sources.inventory.run import Inventory, current_inventory
 from drkit.sources.inventory.used_databases import find_used_databases
 from drkit.sources.postgres.dsn_databases import read_dsn, remote_hosts
-from drkit.sources.volumes.uncovered import find_released_volumes
 from drkit.target.traffic.routes import hosts_by_namespace, read_routes
-from drkit.vault.points.applications import Application, DataItem, Protection, UsedDatabase
-from drkit.vault.points.descriptor import UncoveredVolume
+from drkit.vault.points.applications import RELEASED_VOLUME, Application, DataItem, Protection, UsedDatabase
 
 _MAX_LISTED = 50
 """Of one namespace's public names, and of its data elsewhere. Its owner must not fill the descriptor."""
@@ -57,9 +55,7 @@ def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> Inventory
         used.pop(chart.namespace, None)
 
     items = defaultdict(list)
-    for volume in inventory.volumes:
-        items[volume.ref.namespace].append(volume.item)
-    for namespace, item in servers:
+    for namespace, item in (*_volumes(call.config, inventory), *_released_volumes(call.config, inventory), *servers):
         items[namespace].append(item)
 
     applications = tuple(
@@ -77,7 +73,6 @@ def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> Inventory
 
     return InventoryReport(
         applications=applications,
-        uncovered=tuple(sorted(_find_uncovered(call.config, inventory))),
         without_databases=not (has_postgres or has_connection_string),
         warnings=tuple(_find_mistakes(call.config, inventory)),
         error=problem,
@@ -136,39 +131,48 @@ def _find_mistakes(config: Config, inventory: Inventory) -> Iterator[str]:
             yield f"drkit.yaml names the workload {workload}, which does not exist"
 
 
-def _find_uncovered(config: Config, inventory: Inventory) -> Iterator[UncoveredVolume]:
-    """Yield the volumes that have no backup although no exception says so."""
-    dumped = {workload for workload, _ in _configured_dumps(config)}
-
+def _volumes(config: Config, inventory: Inventory) -> Iterator[tuple[str, DataItem]]:
+    """Yield each volume with its namespace. If its files are not backed up, its database's dump decides."""
+    own_dumps = {workload for workload, _ in _configured_dumps(config)}
     without_dump = {
         ref for found in inventory.servers if found.protection is Protection.NO_DUMP for ref in found.server.paths
     }
 
     for volume in inventory.volumes:
-        # The user's own dump is the way to back up a raw block device.
-        users = {mount.workload for mount in volume.mounts}
-        is_dumped = volume.host is None and any(without_kind(user) in dumped for user in users)
+        item = volume.item
+        options = volume.options
 
-        reason = ""
-        if volume.item.protection is Protection.NOT_COVERED:
-            reason = volume.item.reason
-        elif volume.options.skipped_by and volume.options.keeps_dumps and volume.ref in without_dump:
-            reason = f"its database has no dump, and {volume.options.skipped_by} leaves out its files"
+        if options.skipped_by and options.keeps_dumps and volume.ref in without_dump:
+            reason = f"its database has no dump, and {options.skipped_by} leaves out its files"
+            item = item.replace(protection=Protection.NOT_COVERED, reason=reason)
 
-        if reason and not is_dumped:
-            claim = inventory.storage.claims.get(volume.ref, {})
-            yield UncoveredVolume(
-                namespace=volume.ref.namespace,
-                claim=volume.ref.name,
-                size=fields.text(claim, "status", "capacity", "storage"),
-                storage_class=fields.text(claim, "spec", "storageClassName"),
-                used_by=tuple(sorted(user.name for user in users)),
-                reason=reason,
+        if item.protection is Protection.NOT_COVERED:
+            users = {mount.workload for mount in volume.mounts}
+            item = item.replace(used_by=tuple(sorted(user.name for user in users)))
+
+            # The user's own dump is the way to back up a raw block device.
+            if volume.host is None and any(without_kind(user) in own_dumps for user in users):
+                item = item.replace(protection=Protection.SKIPPED, reason="its workload is dumped instead")
+
+        yield volume.ref.namespace, item
+
+
+def _released_volumes(config: Config, inventory: Inventory) -> Iterator[tuple[str, DataItem]]:
+    """Yield the volumes that have outlived their claim. They keep their data, but no pod can mount them."""
+    for name, volume in inventory.storage.volumes.items():
+        former = fields.mapping(volume, "spec", "claimRef")
+        claim = Ref(fields.text(former, "namespace"), fields.text(former, "name"))
+        is_released = bool(former) and fields.text(volume, "status", "phase") == "Released"
+
+        if is_released and claim not in inventory.storage.claims:
+            item = DataItem(
+                type=RELEASED_VOLUME,
+                name=claim.name,
+                volume=str(claim),
+                protection=Protection.SKIPPED if config.skips_volume(claim) else Protection.NOT_COVERED,
+                reason=f"its claim was deleted, and only {name} is left",
             )
-
-    for released in find_released_volumes(inventory.storage.volumes.values(), inventory.storage.claims):
-        if not config.skips_volume(Ref(released.namespace, released.claim)):
-            yield released
+            yield claim.namespace, item
 
 
 def _connection_strings(config: Config) -> dict[str, Dsn]:

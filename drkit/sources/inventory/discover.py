@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from drkit.cluster.kube.api import KubeClient
-from drkit.common.errors import SourceFailed
+from drkit.cluster.nodes.inventory import connect_machine
+from drkit.cluster.views.nodes import NodeView
+from drkit.common.errors import KubeUnreachable, SourceFailed
 from drkit.common.values import Ref
 from drkit.sources.commands.source import CommandSource
 from drkit.sources.interfaces.source import Source, UnavailableSource
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
-from drkit.sources.inventory.record import last_inventory
+from drkit.sources.inventory.record import InventoryRecord, last_inventory
 from drkit.sources.inventory.run import current_inventory, known_databases
 from drkit.sources.postgres.cnpg_databases import cnpg_sources
 from drkit.sources.postgres.pod_databases import pod_sources
-from drkit.sources.volumes.source import KIND, ClaimSource
+from drkit.sources.volumes.claim_access import VolumeDirectory
+from drkit.sources.volumes.source import KIND, ClaimSource, OpenedVolume
 
 
 def sources_in_cluster(kind: str, call: DiscoveryCall, api: KubeClient) -> list[Source]:
@@ -31,7 +36,7 @@ def sources_in_cluster(kind: str, call: DiscoveryCall, api: KubeClient) -> list[
 
 
 def volume_sources(call: DiscoveryCall) -> list[Source]:
-    """Return a source for each volume. If the cluster cannot be listed, those of the last backup fail and say why."""
+    """Return a source for each volume. If the cluster cannot be listed, those of the last backup are used."""
     try:
         return list(claim_sources(call))
     except SourceFailed as error:
@@ -39,7 +44,19 @@ def volume_sources(call: DiscoveryCall) -> list[Source]:
         if last is None:
             return [UnavailableSource(KIND, error, call.config.default_data_vaults)]
 
-        return [UnavailableSource(f"{KIND}/{volume}", error, vaults) for volume, vaults in last.volumes.items()]
+        return [_without_api(call, last, volume, error) for volume in last.volumes]
+
+
+def _without_api(call: DiscoveryCall, last: InventoryRecord, volume: Ref, error: SourceFailed) -> Source:
+    """Return a source that reads a volume where the last backup has found it, or else one that fails and says why."""
+    vaults = last.volumes[volume]
+    local = last.directories.get(volume)
+    if local is None or not isinstance(error, KubeUnreachable):
+        return UnavailableSource(f"{KIND}/{volume}", error, vaults)
+
+    node = connect_machine(call.config.cluster, NodeView.of(local.node))
+    directory = VolumeDirectory(node=node, path=local.path, is_unpinned=local.is_unpinned)
+    return replace(OpenedVolume.of(volume, directory, vaults, local.exclude), dumps=local.dumps)
 
 
 def claim_sources(call: DiscoveryCall) -> list[ClaimSource]:

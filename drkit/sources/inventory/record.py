@@ -6,6 +6,8 @@ the chart's pod that dumps the databases may neither list pods nor log in to nod
 
 from __future__ import annotations
 
+from typing import Any
+
 from drkit.common.state import state_dir
 from drkit.common.state_files import StateFile
 from drkit.common.values import Ref, Value
@@ -32,6 +34,17 @@ class DatabaseServer(Value):
         return self.workload, self.container, self.preset
 
 
+class LocalDirectory(Value):
+    """Where a volume's files are on a node's disk, and how they are read."""
+
+    node: dict[str, Any]
+    """The parts of the Node object that lead to its machine."""
+    path: str
+    is_unpinned: bool
+    exclude: tuple[str, ...]
+    dumps: dict[str, list[str]]
+
+
 class InventoryRecord(Value):
     """The part of an inventory that the next one may need."""
 
@@ -39,6 +52,8 @@ class InventoryRecord(Value):
     """The servers that are dumped."""
     volumes: dict[Ref, tuple[str, ...]] = {}
     """The vaults of each volume that is backed up."""
+    directories: dict[Ref, LocalDirectory] = {}
+    """Those of them that can be read without the API server: they need no mount, no hook and no stop."""
     skipped_clusters: tuple[Ref, ...] = ()
     """The CloudNativePG clusters that an annotation leaves out."""
     given_storage: tuple[Ref, ...] = ()

@@ -1,7 +1,7 @@
 """Take the inventory: find the volumes and databases, apply the exceptions, and group the result by application.
 
 ``discover.py`` makes the sources from ``current_inventory``, so a backup looks at the cluster once. If it cannot
-look, it keeps to what the last backup has found, and those sources fail visibly instead of seeming removed.
+look, it keeps to what the last backup has found. What it cannot read then fails visibly instead of seeming removed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_if_served
 from drkit.cluster.kube.restorable import provisioner
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeView
 from drkit.cluster.views.postgres import PostgresView
+from drkit.cluster.workloads.claims import HostDirectory, locate_volume
 from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, belongs_to
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
@@ -27,7 +29,7 @@ from drkit.sources.inventory.database_servers import FoundServer, find_database_
 from drkit.sources.inventory.dumps import command_entries, postgres_entries
 from drkit.sources.inventory.exceptions import SKIP, mode_of
 from drkit.sources.inventory.host_paths import application_mounts, find_host_data
-from drkit.sources.inventory.record import InventoryRecord, last_inventory
+from drkit.sources.inventory.record import InventoryRecord, LocalDirectory, last_inventory
 from drkit.sources.inventory.storage import ClusterStorage, annotations_of, read_storage
 from drkit.sources.inventory.volumes import FoundVolume, find_volumes
 from drkit.vault.points.applications import Protection
@@ -111,7 +113,40 @@ def known_databases(call: DiscoveryCall) -> KnownDatabases:
 def record_inventory(call: DiscoveryCall) -> None:
     """Write the record. Only a backup does: other commands may look at another cluster of the same name."""
     with suppress(SourceFailed):  # the earlier record stays
-        last_inventory(call.config).write(current_inventory(call).record)
+        inventory = current_inventory(call)
+        directories = dict(_local_directories(inventory, call.machines))
+        last_inventory(call.config).write(inventory.record.replace(directories=directories))
+
+
+def _local_directories(inventory: Inventory, machines: Sequence[NodeView]) -> Iterator[tuple[Ref, LocalDirectory]]:
+    # A node's name counts before any label.
+    by_name = {machine.labels.get(HOSTNAME_LABEL): machine for machine in machines}
+    by_name |= {machine.name: machine for machine in machines}
+
+    for volume in inventory.volumes:
+        place = volume.host or _pinned_directory(inventory.storage, volume.ref)
+        needs_api = volume.options.hooks or volume.options.stop
+        if not (place and place.node in by_name and volume.is_backed_up) or needs_api:
+            continue
+
+        machine = by_name[place.node]
+        addresses = [{"type": "InternalIP", "address": machine.address}]
+        directory = LocalDirectory(
+            node={"metadata": {"name": machine.name, "uid": machine.uid}, "status": {"addresses": addresses}},
+            path=place.path,
+            is_unpinned=not place.is_pinned,
+            exclude=tuple(volume.options.exclude),
+            dumps=inventory.dumps_in(volume.ref),
+        )
+        yield volume.ref, directory
+
+
+def _pinned_directory(storage: ClusterStorage, claim: Ref) -> HostDirectory | None:
+    with suppress(SourceFailed):  # the backup of the volume reports why it has no directory
+        if location := locate_volume(claim, storage.claims, storage.volumes):
+            return HostDirectory(node=location.node, path=location.path, is_pinned=True)
+
+    return None
 
 
 def list_given_storage(storage: ClusterStorage) -> list[Ref]:

@@ -111,7 +111,7 @@ def _find_claims(config: Config, storage: ClusterStorage, cnpg_clusters: Collect
 
 
 def _describe_claim(ref: Ref, claim: Object, options: VolumeOptions) -> DataItem:
-    skipped = DataItem(type="claim", name=ref.name, protection=Protection.SKIPPED)
+    skipped = DataItem(type="claim", name=ref.name, volume=str(ref), protection=Protection.SKIPPED)
     if options.skipped_by:
         return skipped.replace(reason=f"by {options.skipped_by}")
 
@@ -128,7 +128,7 @@ def _describe_host_data(config: Config, storage: ClusterStorage, data: HostData)
     namespace = storage.namespaces.get(data.ref.namespace, {})
     options = find_options(config, VolumeOwners(ref=data.ref, namespace=namespace, mounts=data.mounts))
 
-    item = DataItem(type="hostPath", name=str(data.directory), protection=Protection.FILES)
+    item = DataItem(type="hostPath", name=str(data.directory), volume=str(data.ref), protection=Protection.FILES)
     if options.skipped_by:
         item = item.replace(protection=Protection.SKIPPED, reason=f"by {options.skipped_by}")
     elif data.is_of_storage_driver and not options.is_requested:

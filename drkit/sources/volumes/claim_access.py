@@ -42,8 +42,10 @@ _log = logging.getLogger(__name__)
 _IMAGE = "docker.io/rancher/mirrored-pause:3.6"
 """The sandbox image of k3s."""
 _LABELS = {**DRKIT_LABELS, "app.kubernetes.io/component": "volume-mount"}
-_MOUNT_SECONDS = 600.0
+_RESTORE_MOUNT_SECONDS = 600.0
 """Includes the time for a storage driver to start in a new cluster."""
+_BACKUP_MOUNT_SECONDS = 150.0
+"""The kubelet gives up its first attempt after about two minutes (pkg/kubelet/volumemanager/volume_manager.go)."""
 _POLL_SECONDS = 1.0
 _ABANDONED_SECONDS = 30 * 86400
 """The deadline of a temporary pod, longer than any transfer. If drkit is killed, the next backup removes it earlier."""
@@ -245,11 +247,12 @@ class ClaimAccess:
             pods = [pod for pod in self._pods() if fields.name(pod) == name and fields.text(pod, "spec", "nodeName")]
             return self._find_mount(pods, claim, writable=writable)
 
-        if directory := poll(find_mount, seconds=_MOUNT_SECONDS, interval=_POLL_SECONDS):
+        seconds = _RESTORE_MOUNT_SECONDS if writable else _BACKUP_MOUNT_SECONDS
+        if directory := poll(find_mount, seconds=seconds, interval=_POLL_SECONDS):
             return directory
 
         raise SourceFailed(
-            f"the volume of {self} was not mounted within {_MOUNT_SECONDS:.0f} s",
+            f"the volume of {self} was not mounted within {seconds:.0f} s",
             f"check the events: kubectl get events -n {self.claim.namespace}"
             f" --field-selector involvedObject.name={name}",
         )

@@ -45,7 +45,7 @@ from drkit.steps.request import FROM_BACKUP, RestoreRequest
 from drkit.target.gate.rebuild_steps import plan_early_release
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.base import Vault
-from drkit.vault.points.applications import fallback_of, is_among
+from drkit.vault.points.applications import fallback_of, is_among, uncovered_volumes
 from drkit.vault.points.descriptor import SourceEntry
 
 _log = logging.getLogger(__name__)
@@ -305,8 +305,8 @@ def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str
     if draft.cluster_backup is None:
         return
 
-    for volume in draft.cluster_backup.volumes:
-        yield Ref(volume.namespace, volume.claim), volume.used_by
+    for item in uncovered_volumes(draft.cluster_backup.applications):
+        yield Ref.parse(item.volume), item.used_by
 
     for source in draft.cluster_backup.sources:
         if source.kind not in {"volumes", "command"} or source.name in draft.sources:

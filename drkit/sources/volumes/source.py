@@ -262,7 +262,7 @@ class ClaimSource(LinkedSource):
 
 @dataclass(frozen=True)
 class OpenedVolume(ClaimSource):
-    """The directory that a restore has opened to write to it. It is read as it is, and without asking the API."""
+    """A known directory, such as one that a restore writes to. It is read as it is, and without asking the API."""
 
     _: KW_ONLY
     directory: VolumeDirectory

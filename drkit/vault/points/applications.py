@@ -11,8 +11,8 @@ from enum import StrEnum
 
 from drkit.common.values import Value
 
-VOLUME_TYPES = frozenset({"claim", "hostPath"})
-"""The values of ``DataItem.type`` that the settings for volumes apply to."""
+RELEASED_VOLUME = "released volume"
+"""The ``DataItem.type`` of a PersistentVolume whose claim was deleted."""
 
 
 class Protection(StrEnum):
@@ -37,6 +37,10 @@ class DataItem(Value):
     """Such as ``claim``, ``hostPath``, ``PostgreSQL`` or ``bucket``."""
     name: str
     protection: Protection
+    volume: str = ""
+    """For a volume, the name that the settings for volumes use: ``shop/data``."""
+    used_by: tuple[str, ...] = ()
+    """For a volume that is not covered, the workloads that mount it, such as ``StatefulSet/name``."""
     source: str = ""
     """The source that backs it up, or the start of their names: ``volumes/shop/data``, ``database/shop/db``."""
     parts: tuple[str, ...] = ()
@@ -77,3 +81,9 @@ def fallback_of(source: str, applications: Iterable[Application]) -> tuple[str, 
     """Return the sources that have the files of a dump's database. Any other source has none."""
     items = (item for application in applications for item in application.data)
     return next((item.fallback for item in items if item.fallback and is_among(source, item.parts)), ())
+
+
+def uncovered_volumes(applications: Iterable[Application]) -> list[DataItem]:
+    """Return the volumes that have no backup although no exception says so."""
+    items = (item for application in applications for item in application.data)
+    return [item for item in items if item.volume and item.protection is Protection.NOT_COVERED]

@@ -19,7 +19,6 @@ import hashlib
 import json
 import re
 import zlib
-from dataclasses import KW_ONLY, dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
@@ -178,27 +177,6 @@ class Shrinkage(Value):
     description: str = ""
 
 
-@dataclass(frozen=True, order=True)
-class UncoveredVolume:
-    """A volume that is not backed up. A rebuild recreates it empty."""
-
-    namespace: str
-    claim: str
-    size: str
-    """A Kubernetes quantity, such as ``10Gi``."""
-    storage_class: str
-    used_by: tuple[str, ...]
-    """The workloads that mount the volume, such as ``StatefulSet/name``."""
-    reason: str = ""
-    """Why it cannot be backed up."""
-    _: KW_ONLY
-    has_lost_its_claim: bool = False
-
-    def __str__(self) -> str:
-        facts = [fact for fact in (self.size, self.storage_class, *self.used_by) if fact]
-        return f"{self.namespace}/{self.claim} ({', '.join(facts)})"
-
-
 class PointContents(Value):
     """What a backup has stored and noticed."""
 
@@ -213,8 +191,6 @@ class PointContents(Value):
     versions: dict[str, Any]
     """The program that has made the backup: ``{"drkit": VERSION}``."""
     warnings: tuple[str, ...] = ()
-    volumes: tuple[UncoveredVolume, ...] = ()
-    """The volumes that are *not* backed up. The others are among ``sources``."""
     applications: tuple[Application, ...] = ()
     """The inventory. A backup of only the databases has none."""
     inventory_error: str = ""

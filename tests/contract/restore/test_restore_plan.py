@@ -27,10 +27,10 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.vault.borg import open_vaults
-from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.manifest_export import export
 from tests.support.restore.cluster_sources import SOURCES, FakeSource
+from tests.support.restore.planning import with_uncovered_volume
 from tests.support.restore.step_runner import summary_of, write_journal
 from tests.support.vault.engines import site_of
 
@@ -73,13 +73,12 @@ class RestoreCli:
 
     def back_up(self, sources: Sequence[FakeSource]) -> None:
         config = load_config(self._file)
-        volume = UncoveredVolume("docfast", "uploads", "1Gi", "local-path", ("Deployment docfast/web",))
         result = create_point(
             site_of(config, open_vaults(config)),
             (*sources, exported_objects()),
             SystemClock(),
             PlainReporter(),
-            inventory=InventoryReport(uncovered=(volume,)),
+            inventory=InventoryReport(applications=(with_uncovered_volume("docfast", "uploads"),)),
         )
 
         has_failure = any(source.fails for source in sources)

@@ -152,7 +152,7 @@ class Scenario:
 
     def back_up(self, old: Workloads) -> None:
         point = self.drkit("backup")["point"]
-        assert point["volumes"] == []
+        assert "not covered" not in str(point["applications"])
         duplicates = [source for source in point["sources"] if source["name"] == "volumes/files/idle"]
         assert [duplicate["vault"] for duplicate in duplicates] == ["cluster", "offsite"]
         assert len({duplicate["details"]["files"] for duplicate in duplicates}) == 1

@@ -15,7 +15,8 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.vault.points.descriptor import SourceEntry, UncoveredVolume
+from drkit.vault.points.applications import Application, DataItem, Protection
+from drkit.vault.points.descriptor import SourceEntry
 from tests.support.builders import NOON, descriptor, source
 from tests.support.partial_topology import as_topology
 
@@ -55,9 +56,14 @@ class BackupContents:
     sources: Mapping[str, SourceEntry]
     points: Mapping[str, str]
     topology: Mapping[str, Any]
-    volumes: tuple[UncoveredVolume, ...] = ()
+    applications: tuple[Application, ...] = ()
     lost: tuple[SourceEntry, ...] = ()
     """The sources that the recovery point lists, but that no vault has."""
+
+
+def with_uncovered_volume(namespace: str, claim: str) -> Application:
+    item = DataItem(type="claim", name=claim, volume=f"{namespace}/{claim}", protection=Protection.NOT_COVERED)
+    return Application(name=namespace, data=(item.replace(used_by=(f"Deployment {namespace}/web",)),))
 
 
 def make_backup(
@@ -65,12 +71,11 @@ def make_backup(
 ) -> BackupContents:
     """Return a backup of these sources, all from one recovery point unless ``points`` overrides it."""
     nodes = [{"name": name, "labels": CONTROL_PLANE if name == "k3s-mgr" else {}} for name in NODES]
-    volumes = (UncoveredVolume("docfast", "uploads", "", "", ("Deployment docfast/web",)),)
     return BackupContents(
         {entry.name: entry for entry in sources},
         {entry.name: points.get(entry.kind, "20260301T030000Z-abc123") for entry in sources},
         {"nodes": nodes} if topology else {},
-        volumes,
+        (with_uncovered_volume("docfast", "uploads"),),
     )
 
 
@@ -99,7 +104,7 @@ def plan_restore(
     draft.unavailable = [entry.name for entry in backup.lost]
     if mode.is_rebuild:
         draft.topology = as_topology(backup.topology)
-        draft.cluster_backup = descriptor(NOON, list(backup.lost)).replace(volumes=backup.volumes)
+        draft.cluster_backup = descriptor(NOON, list(backup.lost)).replace(applications=backup.applications)
 
     plan = complete_draft(draft)
     return plan.replace(sources=tuple(PlannedSource(name, "", 0, 0) for name in dict.fromkeys(draft.used_sources)))

@@ -11,9 +11,8 @@ from drkit.cluster.sql.session import PsqlSession, StatementFailed, TableScan, p
 from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import SourceFailed
-from drkit.common.values import Ref
+from drkit.restore.rebuild.lost_claims import describe_claims
 from drkit.sources.kinds import find_kind
-from drkit.sources.volumes.uncovered import describe_claims, find_released_volumes
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
 from tests.support.kube.cnpg_instances import MAIN, FakePsql, cluster, pod
@@ -124,18 +123,6 @@ def test_uncovered_volume_names_its_workload() -> None:
         "data-queue-other": (),
         "loose": (),
     }
-
-
-def test_released_volume_is_reported() -> None:
-    """A released volume still holds data."""
-    spec = {"capacity": {"storage": "5Gi"}, "storageClassName": "fast", "claimRef": {"namespace": "a", "name": "gone"}}
-    volumes = [
-        {"metadata": {"name": "pv-1"}, "spec": spec, "status": {"phase": "Released"}},
-        {"metadata": {"name": "pv-2"}, "spec": {**spec, "claimRef": None}, "status": {"phase": "Available"}},
-    ]
-    found = find_released_volumes(volumes, ())
-    assert [str(volume) for volume in found] == ["a/gone (5Gi, fast)"]
-    assert not list(find_released_volumes(volumes, [Ref("a", "gone")]))  # the claim was recreated
 
 
 def entry(name: str, *, ok: bool = True) -> SourceEntry:

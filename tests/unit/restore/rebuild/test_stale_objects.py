@@ -28,9 +28,9 @@ from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.restore.rebuild import cluster_api, stale_objects
+from drkit.restore.rebuild.lost_claims import LostClaim
 from drkit.restore.rebuild.stale_objects import CleanupRequest, plan_cleanup
 from drkit.target.ready_nodes import wait_for_nodes
-from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
 
 OLD = "2026-03-01T10:00:00Z"
@@ -148,7 +148,7 @@ def test_finalizers_are_removed_before_deletion() -> None:
 
 def test_lost_volumes_and_unmanaged_pods_are_reported() -> None:
     selected = plan_cleanup(by_kind(*OBJECTS), SKIP_DB_CLAIM)
-    assert selected.lost == (UncoveredVolume("app", "files", "1Gi", "local-path", ()),)
+    assert selected.lost == (LostClaim("app", "files", "1Gi", "local-path", ()),)
     assert selected.warnings == ("Pod app/by-hand was lost with node w1 and has no controller: apply it again",)
     everything = plan_cleanup(by_kind(*OBJECTS), REQUEST)
     assert [volume.claim for volume in everything.lost] == ["db-1", "files"]

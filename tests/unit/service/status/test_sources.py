@@ -10,9 +10,9 @@ from drkit.common.findings import Severity
 from drkit.service.status.assess import assess_status
 from drkit.service.status.model import AT_RISK, SAFE, WOULD_BE_LOST
 from drkit.vault.points.applications import Application, DataItem, Protection
-from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.builders import NOON, failed, point, source
 from tests.support.monitor.facts import GOOD_POINT, HOUR, finding_keys, make_facts
+from tests.support.restore.planning import with_uncovered_volume
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_dump_that_never_succeeded_is_no_loss_if_its_files_are_backed_up() -> No
 
 
 def test_volume_without_a_backup_is_a_risk() -> None:
-    volume = UncoveredVolume(namespace="a", claim="data", size="1Gi", storage_class="local-path", used_by=())
+    applications = (with_uncovered_volume("a", "data"),)
     baseline = make_facts(GOOD_POINT)
-    result = assess_status(replace(baseline, status=baseline.status.replace(volumes=(volume,))))
+    result = assess_status(replace(baseline, status=baseline.status.replace(applications=applications)))
     assert finding_keys(result, AT_RISK) == ["volume/a/data"]

@@ -23,6 +23,7 @@ from drkit.sources.inventory.dumps import Role
 from drkit.sources.inventory.server_processes import Container, find_server_processes
 from drkit.sources.inventory.time_limit import run_with_time_limit
 from drkit.sources.kinds import report_inventory
+from drkit.vault.points.applications import uncovered_volumes
 from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, running_pod
 
 CONTAINER_ID = "a" * 64
@@ -63,7 +64,7 @@ def test_odd_name_of_an_owner_costs_no_backup() -> None:
 def test_database_with_neither_a_dump_nor_its_files_is_not_covered() -> None:
     call = with_process("mysqld", server_pod("Job/db"), claim("shop/data", annotations={"k8up.io/backup": "false"}))
 
-    (volume,) = report_inventory(call).uncovered
+    (volume,) = uncovered_volumes(report_inventory(call).applications)
     assert volume.reason == "its database has no dump, and k8up.io/backup leaves out its files"
 
 

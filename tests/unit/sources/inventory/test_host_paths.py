@@ -11,9 +11,11 @@ import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.common.values import Ref
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory.discover import claim_sources
 from drkit.sources.kinds import report_inventory
+from drkit.vault.points.applications import uncovered_volumes
 from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, protections, thing, workload
 
 
@@ -61,7 +63,9 @@ def test_directory_that_is_only_read_is_backed_up_unless_it_may_be_installed(dis
     call = on_nodes(workload("shop/web", pod_spec(f"{disk}/app", "/usr/share/doc", readOnly=True)))
 
     assert backed_up(call) == [f"{NODE}:{disk}/app"]
-    assert [volume.claim for volume in report_inventory(call).uncovered] == ["hostpath_usr_share_doc"]
+    assert [Ref.parse(volume.volume).name for volume in uncovered_volumes(report_inventory(call).applications)] == [
+        "hostpath_usr_share_doc"
+    ]
 
 
 def test_daemon_set_with_a_device_is_no_agent_of_the_node(disk: Path) -> None:
@@ -165,8 +169,10 @@ def test_directory_on_a_node_that_does_not_answer_stays_a_source() -> None:
 def test_single_file_is_named_as_not_covered(disk: Path) -> None:
     (disk / "acme.json").touch()
 
-    (volume,) = report_inventory(on_nodes(workload("edge/proxy", pod_spec(f"{disk}/acme.json")))).uncovered
-    assert (volume.used_by, volume.reason) == (("Deployment/proxy",), "it is a single file; mount its directory")
+    (volume,) = uncovered_volumes(
+        report_inventory(on_nodes(workload("edge/proxy", pod_spec(f"{disk}/acme.json")))).applications
+    )
+    assert volume.reason == "it is a single file; mount its directory"
 
 
 @pytest.mark.parametrize(

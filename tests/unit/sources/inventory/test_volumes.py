@@ -13,6 +13,7 @@ from drkit.sources.interfaces.source import UnavailableSource
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory.discover import claim_sources, volume_sources
 from drkit.sources.kinds import record_inventory, report_inventory
+from drkit.vault.points.applications import uncovered_volumes
 from tests.support.kube.api_server import memory_api
 from tests.support.kube.inventory_objects import claim, discovery, make_config, pod_spec, protections, thing, workload
 
@@ -90,7 +91,7 @@ def test_options_come_from_entries_and_annotations() -> None:
     )
 
 
-def test_what_cannot_be_backed_up_is_named_with_its_users() -> None:
+def test_what_cannot_be_backed_up_is_named() -> None:
     released = {"claimRef": {"namespace": "old", "name": "data"}, "capacity": {"storage": "1Gi"}}
     objects = [
         claim("shop/data", mode="Block"),
@@ -99,14 +100,16 @@ def test_what_cannot_be_backed_up_is_named_with_its_users() -> None:
         thing("PersistentVolumeClaim", "shop/pending", spec={}),
     ]
 
-    uncovered = report_inventory(discovery(*objects)).uncovered
-    assert [(str(volume), volume.reason) for volume in uncovered] == [
-        ("old/data (1Gi)", "its claim was deleted, and only pv-old is left"),
-        ("shop/data (Deployment/web)", "a raw block device has no files"),
+    uncovered = uncovered_volumes(report_inventory(discovery(*objects)).applications)
+    assert [(volume.volume, volume.reason) for volume in uncovered] == [
+        ("old/data", "its claim was deleted, and only pv-old is left"),
+        ("shop/data", "a raw block device has no files"),
     ]
 
     own_dump = {"workload": "shop/web", "commands": {"backup": ["dump"], "restore": ["load"]}}
-    assert not report_inventory(discovery(*objects, skip_volumes=["old/*"], command_sources=[own_dump])).uncovered
+    assert not uncovered_volumes(
+        report_inventory(discovery(*objects, skip_volumes=["old/*"], command_sources=[own_dump])).applications
+    )
 
 
 def test_cloudnative_pg_is_listed_as_a_database_and_can_be_skipped() -> None:

@@ -68,7 +68,7 @@ def test_files_are_offered_if_one_database_of_their_server_has_no_dump() -> None
     dumped = source("database/shop/db/sessions", details={"pod_server": {"entry": {"workload": "shop/db"}}})
     volume = source(VOLUME, details={"dumps": {"database/shop/db": ["pgdata"]}, "has_only_dumped": True})
     backup = make_backup([*reference_sources(), dumped, volume])
-    backup = replace(backup, volumes=(), lost=(failed("database/shop/db/orders"),))
+    backup = replace(backup, applications=(), lost=(failed("database/shop/db/orders"),))
 
     (loss,) = with_code(resolve_restore(backup).findings, PlanCode.LOSS)
     assert loss.hint.endswith(f"--take {VOLUME}={TODAY}")

@@ -1,21 +1,35 @@
-"""Describing the volumes that have no backup, with the workloads that use them."""
+"""Describing the claims that a rebuild leaves empty, with the workloads that use them."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.workloads.claims import claim_key, pod_claims
 from drkit.common.values import Ref
-from drkit.vault.points.descriptor import UncoveredVolume
+
+
+class LostClaim(NamedTuple):
+    """A claim whose data is gone."""
+
+    namespace: str
+    claim: str
+    size: str
+    """A Kubernetes quantity, such as ``10Gi``."""
+    storage_class: str
+    used_by: tuple[str, ...]
+    """The workloads that mount the volume, such as ``StatefulSet/name``."""
+
+    def __str__(self) -> str:
+        facts = [fact for fact in (self.size, self.storage_class, *self.used_by) if fact]
+        return f"{self.namespace}/{self.claim} ({', '.join(facts)})"
 
 
 def describe_claims(
     claims: Iterable[Object], pods: Iterable[Object], stateful_sets: Iterable[Object]
-) -> list[UncoveredVolume]:
+) -> list[LostClaim]:
     """Return the bound claims with their sizes and users, sorted.
 
     Args:
@@ -30,19 +44,11 @@ def describe_claims(
         spec = claim.get("spec") or {}
         if spec.get("volumeName"):
             users = users_by_claim.get(key) or {template.owner for template in templates if template.matches(key)}
-            described.append(_describe_uncovered(key, claim, spec, used_by=users))
+            resources = fields.mapping(claim, "status", "capacity") or fields.mapping(spec, "resources", "requests")
+            size = str(resources.get("storage", ""))
+            described.append(LostClaim(*key, size, fields.text(spec, "storageClassName"), tuple(sorted(users))))
 
     return sorted(described)
-
-
-def find_released_volumes(volumes: Iterable[Object], claims: Collection[Ref]) -> Iterator[UncoveredVolume]:
-    """Yield the volumes that have outlived their claim. They keep their data, but no pod can mount them."""
-    for volume in volumes:
-        former_claim = _former_claim(volume)
-        if former_claim is not None and former_claim not in claims:
-            described = _describe_uncovered(former_claim, volume, volume["spec"], used_by=())
-            reason = f"its claim was deleted, and only {fields.name(volume)} is left"
-            yield replace(described, reason=reason, has_lost_its_claim=True)
 
 
 def _users_by_claim(pods: Iterable[Object]) -> dict[Ref, set[str]]:
@@ -79,28 +85,3 @@ def _claim_templates(stateful_sets: Iterable[Object]) -> Iterator[_ClaimTemplate
         for template in fields.items(stateful_set, "spec", "volumeClaimTemplates"):
             name_prefix = f"{template['metadata']['name']}-{name}-"
             yield _ClaimTemplate(owner=f"StatefulSet/{name}", namespace=namespace, name_prefix=name_prefix)
-
-
-def _former_claim(volume: Object) -> Ref | None:
-    """Return the deleted claim of a released volume, or None for any other volume."""
-    if fields.text(volume, "status", "phase") != "Released":
-        return None
-
-    claim = volume["spec"].get("claimRef")
-    return Ref(claim.get("namespace", ""), claim["name"]) if claim else None
-
-
-def _describe_uncovered(
-    claim: Ref, claim_or_volume: Object, spec: Mapping[str, Any], used_by: Iterable[str]
-) -> UncoveredVolume:
-    # A claim has its capacity in its status, and a volume in its spec.
-    capacity = fields.mapping(claim_or_volume, "status", "capacity") or spec.get("capacity")
-    resources = capacity or fields.mapping(spec, "resources", "requests")
-
-    return UncoveredVolume(
-        namespace=claim.namespace,
-        claim=claim.name,
-        size=str(resources.get("storage", "")),
-        storage_class=str(spec.get("storageClassName") or ""),
-        used_by=tuple(sorted(used_by)),
-    )
