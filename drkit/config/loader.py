@@ -149,6 +149,12 @@ def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
         state.write_durably(file, new_text, like=file)
 
 
+def append_database(file: Path, entry: Mapping[str, Any]) -> None:
+    """Add an entry to ``databases``. The others stay as the user has written them."""
+    written = read_settings(read_config_text(file), [("databases",)])["databases",] or []
+    update_config(file, {("databases",): [*written, entry]})
+
+
 def edit_config(text: str, changes: Mapping[KeyPath, Any]) -> str:
     """Return a valid configuration's text with ``changes`` applied. The result is not validated.
 

@@ -101,8 +101,7 @@ def _add_database(file: Path, name: str, dsn: Dsn) -> Iterator[str]:
 
     stored = store_secret(file, dsn_file(name), make_conninfo(password=dsn.password, **dsn.parameters))
     entry = {"name": name, "dsn": stored, **({"through_node": True} if needs_node else {})}
-    written = loader.read_settings(loader.read_config_text(file), [("databases",)])["databases",] or []
-    loader.update_config(file, {("databases",): [*written, entry]})
+    loader.append_database(file, entry)
 
     yield f"added: database/{name}, through a node" if needs_node else f"added: database/{name}"
 

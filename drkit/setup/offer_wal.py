@@ -7,9 +7,8 @@ archiving cannot work gets a note with the reason, and is probed again by the ne
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common import process
@@ -97,9 +96,5 @@ def _write_answer(file: Path, entry: Database, *, continuous: bool) -> None:
         loader.update_config(file, {("databases", index, "continuous"): continuous})
         return
 
-    written = loader.read_settings(loader.read_config_text(file), [("databases",)])["databases",] or []
-    new_entry: Mapping[str, Any] = {
-        **entry.model_dump(exclude_defaults=True, exclude={"container"}),
-        "continuous": continuous,
-    }
-    loader.update_config(file, {("databases",): [*written, new_entry]})
+    settings = entry.model_dump(exclude_defaults=True, exclude={"container"})
+    loader.append_database(file, {**settings, "continuous": continuous})
