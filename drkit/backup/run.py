@@ -2,16 +2,12 @@
 
 A continuous archive holds what is stored between recovery points: PostgreSQL's WAL and its base backups. A *stream* is
 the part of it that belongs to one database server.
-
-A *final* backup is the last one before the databases move elsewhere. It leaves them read-only, so that no later write
-is left behind. If it fails, they become writable again.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from pydantic import computed_field
@@ -27,7 +23,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, SourceFailed
 from drkit.common.findings import Finding
 from drkit.common.isolated_work import run_isolated
-from drkit.common.progress import Confirm, Reporter
+from drkit.common.progress import Reporter
 from drkit.common.stall_timer import StallTimer
 from drkit.common.values import Value
 from drkit.config.model import Config
@@ -36,13 +32,11 @@ from drkit.sources.interfaces.continuous_archive import StreamBackup
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import DiscoveryCall, InventoryReport, start_discovery
 from drkit.sources.kinds import (
-    allow_writes,
     continuous_archives,
     discover_sources,
     kind_of,
     record_inventory,
     report_inventory,
-    stop_writes,
 )
 from drkit.vault.local_state import recorded_sizes
 from drkit.vault.site import Site
@@ -58,8 +52,6 @@ class BackupRequest:
 
     scope: str = ""
     """The group ``cluster`` or ``databases``, or a kind of source such as ``volumes``; empty for everything."""
-    final: bool = False
-    """Whether to make the sources read-only first, and leave them so."""
     manual: ManualBackup | None = None
     """Set if the user has started the backup by hand, and not a schedule or another command."""
 
@@ -101,17 +93,14 @@ class BackupReport(Value):
         return f"{text}; incomplete: {', '.join(failed)}"
 
 
-def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Reporter) -> BackupReport:
+def backup(site: Site, request: BackupRequest, reporter: Reporter) -> BackupReport:
     """Back up the requested sources. One that fails does not stop the others.
 
     Raises:
         ConfigurationError: the scope has no configured sources, or a source's vault or secret is missing.
-        BackupFailed: nothing was sealed, or a final backup is incomplete.
+        BackupFailed: nothing was sealed.
         DrkitError: see ``create_point``.
     """
-    if request.final:
-        confirm("--final disconnects all clients of the databases and leaves the databases read-only")
-
     for expiry in check_expiry(site.config.cluster, SystemClock().now()):
         reporter.warn(f"{expiry.message}: {expiry.hint}")
 
@@ -129,26 +118,17 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     _require_source_vaults(site.config, sources)
     inventory = _describe_cluster(discovery, available, request.scope)
 
-    with _read_only(available, reporter) if request.final else nullcontext():
-        try:
-            report = _back_up_sources(site, sources, inventory, request.manual, reporter)
-        except BackupFailed:
-            # If a dump failed because its database was dropped, only the continuous archive gets the last writes.
-            _back_up_streams(site, request, reporter)
-            raise
+    try:
+        report = _back_up_sources(site, sources, inventory, request.manual, reporter)
+    except BackupFailed:
+        # If a dump failed because its database was dropped, only the continuous archive gets the last writes.
+        _back_up_streams(site, request, reporter)
+        raise
 
-        report = report.replace(continuous=_back_up_streams(site, request, reporter))
-        if request.final and report.has_failures:
-            raise BackupFailed("the backup is incomplete, so it is not final", "fix the errors above and run it again")
+    report = report.replace(continuous=_back_up_streams(site, request, reporter))
 
     keep_published(site, reporter)  # the backup may have created keys
     return report
-
-
-def reopen_sources(config: Config) -> list[str]:
-    """Make the sources writable after a final backup, and return the names of those that were read-only."""
-    sources = discover_sources(start_discovery(config))
-    return allow_writes(sources)
 
 
 def _select_scope(config: Config, available: Sequence[Source], scope: str) -> list[Source]:
@@ -196,14 +176,6 @@ def _describe_cluster(discovery: DiscoveryCall, available: Iterable[Source], sco
         return run_isolated(StallTimer(discovery.config.stall_timeout), describe)
     except SourceFailed as error:
         return InventoryReport(error=f"cannot look for new volumes and databases: {error.message}")
-
-
-@contextmanager
-def _read_only(sources: Sequence[Source], reporter: Reporter) -> Iterator[None]:
-    with stop_writes(sources):
-        yield
-
-    reporter.note("the databases stay read-only; move them with drkit restore, or go back with drkit backup --reopen")
 
 
 def _back_up_sources(

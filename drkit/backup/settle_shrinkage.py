@@ -58,7 +58,7 @@ def _back_up_and_accept(
     request = BackupRequest(scope=groups.pop()) if len(groups) == 1 else BackupRequest()
     reporter.note("the newest backup contains the mistake: taking another one")
 
-    report = backup(site, request, confirm=lambda _: None, reporter=reporter)
+    report = backup(site, request, reporter)
     if not report.id:  # there was nothing to back up
         return
 

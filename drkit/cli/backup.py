@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from datetime import timedelta
 from enum import StrEnum
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -12,9 +11,7 @@ import typer
 from drkit.cli.common import (
     PARTIAL_FAILURE,
     ConfigOption,
-    ConfirmOption,
     JsonOption,
-    confirm_by_name,
     exit_codes_help,
     handle_errors,
     is_verbose,
@@ -62,11 +59,6 @@ def backup(
     scheduled: Annotated[
         bool, typer.Option("--scheduled", help="For cron: do not keep the point as one made by hand.")
     ] = False,
-    final: Annotated[
-        bool, typer.Option("--final", help="Before a move: make all databases read-only, so that no write is lost.")
-    ] = False,
-    reopen: Annotated[bool, typer.Option("--reopen", help="Only make the databases writable after --final.")] = False,
-    confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -75,30 +67,21 @@ def backup(
     from drkit.restore.previous_runs import find_unadopted
     from drkit.vault.site import open_site
 
-    includes_databases = what in {None, BackupScope.DATABASES}
-    has_wrong_scope = (final or reopen) and not includes_databases
-    if (final and reopen) or has_wrong_scope:
-        raise UsageError("expected either --final or --reopen, for everything or for databases")
-
     describes_point = keep is not None or bool(note)
-    if describes_point and (scheduled or reopen):
-        raise UsageError("expected --keep and --note only for a backup by hand, without --scheduled or --reopen")
+    if describes_point and scheduled:
+        raise UsageError("expected --keep and --note only for a backup by hand, without --scheduled")
 
     manual = None if scheduled else _manual_backup(keep, note)
 
-    if reopen:
-        _reopen(config_file, as_json=as_json)
-        return
-
     # This machine files its records under cluster.name. Claiming the name keeps other configurations from using it.
     site = open_site(config_file, claim_name=True)
-    request = backup_run.BackupRequest(scope=what or "", final=final, manual=manual)
+    request = backup_run.BackupRequest(scope=what or "", manual=manual)
     with reporter() as progress:
         # A restore may have replaced the cluster that drkit.yaml still names. This is only a warning, because the old
         # nodes or other sources may still be in use.
         if restored := find_unadopted(site.config):
             progress.warn(f"the cluster has moved to {restored.plan.target}; to back it up there, run: drkit adopt")
-        report = backup_run.backup(site, request, confirm_by_name(site, confirm), progress)
+        report = backup_run.backup(site, request, progress)
 
     if as_json:
         show_json(report)
@@ -135,30 +118,17 @@ def _parse_keep(text: str) -> timedelta:
     return timedelta(seconds=round(seconds))
 
 
-def _reopen(config_file: Path | None, *, as_json: bool) -> None:
-    from drkit.backup.run import reopen_sources
-    from drkit.vault.site import read_own_config
-
-    config, _ = read_own_config(config_file, claim_name=True)
-    names = reopen_sources(config)
-
-    if as_json:
-        show_json({"reopened": names})
-    elif names:
-        print_line(printable(f"writable again: {', '.join(names)}"))
-    else:
-        print_line("no database was made read-only")
-
-
 def _print_report(report: BackupReport, cluster: str) -> None:
+    from drkit.vault.points.applications import uncovered_volumes
+
     if report.point is None:
         print_line(f"nothing to back up: cluster {cluster} has no databases")
         return
 
     _print_sources(report.point)
     _print_totals(report.point)
-    for volume in report.point.volumes:
-        print_line(printable(f"not backed up: volume {volume}: {volume.reason}"))
+    for item in uncovered_volumes(report.point.applications):
+        print_line(printable(f"not backed up: volume {item.volume}: {item.reason}"))
     for finding in report.news:
         print_line(finding.message)
 

@@ -170,7 +170,7 @@ def _report_unfinished_cleanup() -> None:
 
     error = Interrupted(
         "interrupted; the cleanup did not finish in time",
-        "continue a restore with --resume; revert a drill with drkit drill revert, and a final backup with --reopen",
+        "continue a restore with --resume; revert a drill with drkit drill revert",
     )
 
     # Printing can block too, so it gets a thread.

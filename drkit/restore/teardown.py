@@ -18,6 +18,7 @@ from drkit.restore.cutover.update_dns import UpdateDns, revert_records
 from drkit.restore.previous_runs import find_destroyable, read_previous
 from drkit.restore.request_checks import get_target
 from drkit.sources.kinds import kind_of
+from drkit.steps.policies import Operation
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
 from drkit.steps.target_lock import lock_target
@@ -37,6 +38,8 @@ class DestroyedRestore(Value):
 def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> DestroyedRestore:
     """Delete what the last restore to a target created, and revert its changes to other resources. Idempotent.
 
+    If that restore is an unfinished move, the old cluster serves again.
+
     Raises:
         PreflightFailed: there is no such restore, or it used the user's own machines.
         TargetNotEmpty: a restore to the target is running, or the restored cluster is in production.
@@ -47,7 +50,14 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     summary = find_destroyable(read_previous(config, target, strict=True))
     if summary is None:
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
+    is_unfinished_move = summary.plan.request.operation == Operation.MOVE and not summary.succeeded
+
     if settings.servers and not settings.creates_machines:
+        # After the fence, the new cluster may be serving.
+        if is_unfinished_move and Fence().id not in summary.completed_steps:
+            with lock_target(config.cluster.name, target):
+                _give_up_move(site, summary, reporter)
+
         raise PreflightFailed(
             f"the machines of {target} are your own: drkit does not delete machines that it did not create",
             "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
@@ -64,7 +74,17 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
         )
 
     with lock_target(config.cluster.name, target):
-        return DestroyedRestore(restore=restore_id, resources=destroy_restore(config, provider, restore_id))
+        resources = destroy_restore(config, provider, restore_id)
+        if is_unfinished_move:
+            _give_up_move(site, summary, reporter)
+
+    return DestroyedRestore(restore=restore_id, resources=resources)
+
+
+def _give_up_move(site: Site, summary: RestoreSummary, reporter: Reporter) -> None:
+    from drkit.restore.move.old_cluster import give_up_move  # noqa: PLC0415 - slow to import
+
+    give_up_move(site, summary.path, reporter)
 
 
 def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tuple[ResourceResult, ...]:

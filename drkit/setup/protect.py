@@ -165,8 +165,7 @@ def _protected_data(applications: Iterable[Application]) -> set[str]:
 
 
 def _back_up(site: Site, reporter: Reporter) -> Finding:
-    # The lambda takes the place of a confirmation by the user, which only a backup with --final asks for.
-    report = backup(site, BackupRequest(), lambda _: None, reporter)
+    report = backup(site, BackupRequest(), reporter)
     if report.has_failures:
         return Finding(subject="backup", message="the backup is incomplete", hint="drkit check")
 

@@ -252,7 +252,7 @@ def find_pauses(sources: Sequence[Source]) -> Sequence[Pause]:
 
 
 def stop_writes(sources: Sequence[Source]) -> AbstractContextManager[None]:
-    """Make the databases among the sources read-only, for ``backup --final``. They stay so if the block succeeds."""
+    """Make the databases among the sources read-only, for a move. They stay so if the block succeeds."""
     return Databases().read_only(sources)
 
 

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common.disclosure.hidden_values import HIDDEN, show_on_request
 from drkit.common.disclosure.object_values import is_public_value
+from drkit.common.values import Ref
 
 ADDED = "added"
 REMOVED = "removed"
@@ -54,6 +55,10 @@ class ObjectChange:
     name: str
     change: str
     fields: tuple[FieldChange, ...] = ()
+
+    @property
+    def label(self) -> str:
+        return f"{self.kind} {Ref(self.namespace, self.name)}"
 
 
 class _ObjectKey(NamedTuple):

@@ -141,7 +141,7 @@ def list_old_endpoints(
     api_port = api_url.port or HTTPS_PORT
     api_addresses = resolve(api_url.hostname) if api_url.hostname else frozenset()
 
-    nodes = [NodeView.of(as_node(node)) for node in topology.get("nodes") or ()]
+    nodes = recorded_nodes(topology)
     endpoints = []
     for member in merge_members(cluster.servers, nodes):
         if not member.address:
@@ -165,7 +165,12 @@ def list_old_endpoints(
     return tuple(endpoints)
 
 
-def as_node(entry: RecordedNode) -> dict[str, Any]:
+def recorded_nodes(topology: ClusterTopology) -> list[NodeView]:
+    """Return the nodes as they were at the backup."""
+    return [NodeView.of(_as_node(node)) for node in topology.get("nodes") or ()]
+
+
+def _as_node(entry: RecordedNode) -> dict[str, Any]:
     """Convert a topology entry to a Node object."""
     return {
         "metadata": {

@@ -3,35 +3,41 @@
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 from drkit.backup.create_point import create_point
-from drkit.backup.run import reopen_sources
 from drkit.cluster.kube import fields
 from drkit.cluster.workloads.cluster_pods import ClusterPods, workload_of
 from drkit.common import process, shutdown, stall_timer
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed
+from drkit.common.progress import Reporter
+from drkit.common.text_format import join_truncated
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.cutover.fencing import Fence
 from drkit.restore.move.steps import TakeFinalBackup, final_backup
-from drkit.restore.open_backups import Backups
+from drkit.restore.open_backups import Backups, open_backups
+from drkit.restore.previous_runs import read_restore
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import start_discovery
-from drkit.sources.kinds import discover_sources, stop_writes
+from drkit.sources.kinds import allow_writes, content_of, discover_sources, stop_writes
+from drkit.sources.objects.stored_export import diff_stored_objects
 from drkit.steps.base import RestoreContext, RestorePlan, StepCall
 from drkit.steps.executor import unrecorded_call
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.results import FinalPoint
 from drkit.target.admin_api import admin_api
-from drkit.target.gate.admission_policy import REMOVE_COMMAND, read_gate
+from drkit.target.gate.admission_policy import read_gate
 from drkit.target.gate.data_users import is_part_of_database
 from drkit.target.gate.keeper import gatekeeper, planned_data
 from drkit.target.gate.model import AwaitedData, Gate, GateStage
+from drkit.target.gate.required_pods import RequiredPods
+from drkit.target.live_objects import MANIFESTS_SOURCE
 from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.site import Site
 
-_DATA_KINDS = frozenset({"volumes", "command", "database", "globals"})
+_MAX_NAMED = 10
 
 
 @contextmanager
@@ -57,6 +63,14 @@ def moving(site: Site, backups: Backups, context: RestoreContext) -> Iterator[No
         raise
 
 
+def give_up_move(site: Site, journal: Path, reporter: Reporter) -> None:
+    """Let the old cluster serve again, however its move has ended. Warn if it cannot be reached."""
+    backups = open_backups(site, RestoreRequest(), reporter)
+    plan = read_restore(journal).plan.replace(sources=(), steps=())
+    with ExitStack() as stack:
+        _OldCluster(site, backups, backups.context(plan, stack, restore_id=journal.stem)).serve_again()
+
+
 class _OldCluster:
     def __init__(self, site: Site, backups: Backups, context: RestoreContext) -> None:
         self._site = site
@@ -77,7 +91,7 @@ class _OldCluster:
     def _moved_sources(self) -> list[Source]:
         """Return the data that the plan loads, or raise if the old cluster has got more since the first backup."""
         found = discover_sources(start_discovery(self._site.config))
-        data = [source for source in found if source.kind in _DATA_KINDS]
+        data = [source for source in found if _changes_until_the_end(source.name)]
 
         first_point = self._backups.catalog.find(self._context.request.point)
         if new := sorted({source.name for source in data} - {source.name for source in first_point.sources}):
@@ -98,24 +112,47 @@ class _OldCluster:
             final = create_point(self._site, sources, SystemClock(), call.context.reporter, before_undo=True)
 
         stored = {entry.name for entry in final.descriptor.sources if entry.ok and entry.vault not in final.unsealed}
-        needed = {name for name, entry in self._context.sources.items() if entry.kind in _DATA_KINDS}
+        needed = set(filter(_changes_until_the_end, self._context.sources))
         if missing := sorted(needed - stored):
             raise RestoreFailed(f"the final backup of {', '.join(missing)} has failed")
 
+        self._compare_objects(call, final.descriptor)
         self.read_from(final.descriptor)
         return FinalPoint(point=final.descriptor.id, sources=tuple(sorted(stored)))
 
+    def _compare_objects(self, call: StepCall, final: Descriptor) -> None:
+        """Name the objects that have changed since the new cluster got them, or raise if a program has."""
+        first = self._context.sources.get(MANIFESTS_SOURCE)
+        last = next((entry for entry in final.sources if entry.name == MANIFESTS_SOURCE and entry.ok), None)
+        if first is None or last is None:
+            return
+
+        changes = diff_stored_objects(first, last, self._context.vaults)
+        for change in changes:
+            # The earlier version would start on data that the later one may have migrated.
+            if any(field.path.endswith((".image", ".imageName")) for field in change.fields):
+                raise RestoreFailed(
+                    f"{change.label} got another image during the move", self._start_over, explains_resume=True
+                )
+
+        if changes:
+            names = join_truncated([change.label for change in changes], _MAX_NAMED)
+            call.warn(
+                f"these objects were changed during the move, and the new cluster has them as before: {names};"
+                f" to see how: drkit points diff {self._context.request.point} {final.id}"
+            )
+
     def read_from(self, final: Descriptor) -> None:
-        """Have all later steps read the final backup, if possible from the vault that they have used so far."""
+        """Have all later steps read the final data, if possible from the vault that they have used so far."""
         sources = self._context.sources
 
-        for name in {entry.name for entry in final.sources if entry.ok}.intersection(sources):
+        for name in {entry.name for entry in final.sources if entry.ok}.intersection(sources) - {MANIFESTS_SOURCE}:
             entries = [entry for entry in final.sources if entry.name == name and entry.ok]
             sources.use(next((entry for entry in entries if entry.vault == sources[name].vault), entries[0]))
 
     def _stop_writers(self) -> None:
         with self._as_target() as call:
-            data = _with_all_neighbors(planned_data(self._context), ClusterPods(admin_api(call)))
+            data = _with_all_workloads(planned_data(self._context), ClusterPods(admin_api(call)))
             servers = tuple(self._context.plan.pending.workloads)
             gate = Gate(stage=GateStage.RESTORING, command=self._context.plan.resume_command, servers=servers)
 
@@ -144,24 +181,32 @@ class _OldCluster:
         process.allow_spawning()
         try:
             with shutdown.reverting(), process.cleaning_up(), self._as_target() as call:
-                gatekeeper(call).change(lambda gate: gate.replace(stage=GateStage.WAITING, awaits=(), servers=()))
-                reopen_sources(self._site.config)
+                gatekeeper(call).change(self._opened)
+                allow_writes(discover_sources(start_discovery(self._site.config)))
         except DrkitError as error:
             reporter.warn(
-                f"the old cluster may still be stopped: {error.message}; run: {REMOVE_COMMAND}; drkit backup --reopen"
+                f"the old cluster may still be stopped: {error.message};"
+                f" once its nodes run: drkit teardown --to {self._context.plan.target}"
             )
         else:
-            reporter.warn("the move has failed, and the old cluster serves again")
+            reporter.warn("the move has not finished, and the old cluster serves again")
+
+    def _opened(self, gate: Gate) -> Gate:
+        is_own = gate.command == self._context.plan.resume_command
+        return gate.replace(stage=GateStage.WAITING, awaits=(), servers=()) if is_own else gate
 
 
-def _with_all_neighbors(data: Sequence[AwaitedData], cluster: ClusterPods) -> list[AwaitedData]:
-    """Count every workload beside the data as its client. One that is missed would write after the final backup."""
-    pods = [pod for pod in cluster.expected() if not is_part_of_database(pod)]
+def _changes_until_the_end(source: str) -> bool:
+    """Return whether the final backup must have a source: the applications' data, their roles and their objects."""
+    return bool(content_of(source)) or source == MANIFESTS_SOURCE or source.startswith("globals")
 
-    awaited = []
-    for item in data:
-        namespace = item.location.namespace
-        neighbors = {workload_of(pod) for pod in pods if fields.namespace(pod) == namespace != "kube-system"}
-        awaited.append(item.replace(location=replace(item.location, clients=tuple(sorted(neighbors)))))
 
-    return awaited
+def _with_all_workloads(data: Sequence[AwaitedData], cluster: ClusterPods) -> list[AwaitedData]:
+    """Count each workload that the final backup can do without as a client. Any might write after that backup."""
+    pods = [*cluster.existing(), *cluster.expected()]
+    required = RequiredPods(cluster, pods)
+    applications = [pod for pod in pods if fields.namespace(pod) != "kube-system" and not is_part_of_database(pod)]
+    clients = tuple(sorted({workload_of(pod) for pod in applications if pod not in required}))
+
+    # All data is released at once, so one source is enough to hold them.
+    return [*(item.replace(location=replace(item.location, clients=clients)) for item in data[:1]), *data[1:]]

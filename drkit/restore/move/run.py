@@ -1,5 +1,6 @@
 """Offer a move, and start it. It is a rebuild with further steps, and is resumed like one."""
 
+from contextlib import closing
 from functools import partial
 
 from drkit.backup.run import BackupRequest, backup
@@ -31,7 +32,11 @@ def can_move(config: Config, request: RestoreRequest) -> bool:
 
     try:
         api = connect_cluster(config.cluster, FAIL_FAST_LIMITS)
-        return api is not None and all(node.ready for node in NodeView.read_all(api))
+        if api is None:
+            return False
+
+        with closing(api):
+            return all(node.ready for node in NodeView.read_all(api))
     except DrkitError:
         return False
 
@@ -45,7 +50,7 @@ def move_cluster(site: Site, request: RestoreRequest, confirm: Confirm, reporter
     """
     confirm(MOVE_CONSEQUENCE)
 
-    first = backup(site, BackupRequest(), confirm, reporter)
+    first = backup(site, BackupRequest(), reporter)
     if first.has_failures:
         raise PreflightFailed(
             "the backup is incomplete, so a move would lose data", "fix the errors above: drkit check"

@@ -16,7 +16,7 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.restore.cutover.fencing import Fence, FencedCluster, has_managed_balancer
-from drkit.restore.cutover.old_cluster import as_node
+from drkit.restore.cutover.old_cluster import recorded_nodes
 from drkit.restore.rebuild import install_k3s
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
@@ -125,14 +125,9 @@ class ShutDownOldCluster(Fence):
             )
 
         # A later attempt must not depend on old machines that the user has switched off meanwhile.
-        running = [] if self.id in context.results else [node for node in _old_nodes(context) if node.name not in off]
+        old_nodes = inventory.merge_members(context.config.cluster.servers, recorded_nodes(context.topology))
+        running = [] if self.id in context.results else [node for node in old_nodes if node.name not in off]
         with process.thread_pool(max(len(running), 1), "disable") as pool:
             list(pool.map(disable, running))
 
         return FencedCluster(powered_off=tuple(status.name for status in statuses if status.exists and status.off))
-
-
-def _old_nodes(context: RestoreContext) -> tuple[NodeView, ...]:
-    recorded = [NodeView.of(as_node(node)) for node in context.topology.get("nodes", ())]
-
-    return inventory.merge_members(context.config.cluster.servers, recorded)

@@ -31,7 +31,7 @@ from drkit.common.errors import (
 )
 from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig
-from drkit.restore.cutover.old_cluster import as_node
+from drkit.restore.cutover.old_cluster import recorded_nodes
 from drkit.restore.rebuild.install_k3s import UNITS
 from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair
 from drkit.target.admin_api import ApiMachine, open_api_access
@@ -70,8 +70,7 @@ def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack)
     """
     cluster = config.cluster
     pools = recorded_pools(topology)
-    recorded = [NodeView.of(as_node(node)) for node in topology.get("nodes", ())]
-    recorded = [node for node in recorded if not node_pools.is_autoscaled(node.name, pools)]
+    recorded = [node for node in recorded_nodes(topology) if not node_pools.is_autoscaled(node.name, pools)]
     known = {node.name: node for node in _log_in(cluster, inventory.merge_members(cluster.servers, recorded))}
 
     for server in known.values():

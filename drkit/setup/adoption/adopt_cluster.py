@@ -189,7 +189,7 @@ class _Adoption:
 
     def _back_up(self) -> Iterator[Finding]:
         site = self._open_site()
-        report = backup(site, BackupRequest(), confirm=lambda _: None, reporter=self._reporter)
+        report = backup(site, BackupRequest(), self._reporter)
         self._has_backup = True
 
         if report.has_failures:

@@ -12,12 +12,11 @@ from contextlib import closing
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.kube.object_diff import TypedObject, diff_objects
+from drkit.cluster.kube.object_diff import ObjectChange, TypedObject, diff_objects
 from drkit.common.disclosure.hidden_values import HIDDEN
 from drkit.common.disclosure.object_values import public_object
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
-from drkit.common.values import Ref
 from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.interfaces.browsable_source import ItemState
 from drkit.sources.interfaces.source_kind import PointDifference, VerifyCall
@@ -52,23 +51,25 @@ def verify_export(call: VerifyCall) -> list[Finding]:
     return []
 
 
-def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> Iterator[PointDifference]:
-    """Yield the objects that were added or removed, and the fields that have changed."""
+def diff_stored_objects(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> tuple[ObjectChange, ...]:
+    """Return the differences between the objects that a restore of each backup would apply."""
     with (
         closing(read_stored_objects(vaults[old.vault], old)) as before,
         closing(read_stored_objects(vaults[new.vault], new)) as after,
     ):
-        differences = diff_objects(restorable_objects(before), restorable_objects(after))
+        return diff_objects(restorable_objects(before), restorable_objects(after))
 
-    for difference in differences:
-        label = f"{difference.kind} {Ref(difference.namespace, difference.name)}"
+
+def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> Iterator[PointDifference]:
+    """Yield the objects that were added or removed, and the fields that have changed."""
+    for difference in diff_stored_objects(old, new, vaults):
         if not difference.fields:
-            yield PointDifference(source=new.name, item=label, change=difference.change)
+            yield PointDifference(source=new.name, item=difference.label, change=difference.change)
 
         for field in difference.fields:
             yield PointDifference(
                 source=new.name,
-                item=f"{label} {field.path}",
+                item=f"{difference.label} {field.path}",
                 change=field.change,
                 before=field.before or None,
                 after=field.after or None,

@@ -163,7 +163,7 @@ class DatabaseProperties(Value):
     privileges: list[DatabaseGrant] | None = None
     """None for PostgreSQL's defaults, and empty if all privileges were revoked."""
     settings: list[RoleSettings] = []
-    """As they were before ``drkit backup --final``."""
+    """As they were before a move has made the database read-only."""
 
     def by_name(self) -> dict[str, Any]:
         """Return the properties that were recorded, as JSON data, to compare them one by one."""

@@ -1,7 +1,7 @@
-"""The read-only switch of ``drkit backup --final``.
+"""The read-only switch for the final backup of a move.
 
-A final backup is the last one before the databases move elsewhere, so a write after its start would be lost. The
-databases therefore stay read-only after it, until the user runs ``drkit backup --reopen``.
+A write after the start of that backup would be lost. The old databases therefore stay read-only after it, unless the
+move fails or is given up.
 
 The switch is the setting ``default_transaction_read_only``. It is stored for each database, and for each role whose own
 setting would override that. It survives a restart and a failover. Restores leave it out.
@@ -119,7 +119,7 @@ def reopen(sources: Sequence[Source]) -> list[str]:
             failures.append(error.message)
 
     if failures:
-        raise SourceFailed("\n".join(["databases may still be read-only", *failures]), "drkit backup --reopen")
+        raise SourceFailed("\n".join(["databases may still be read-only", *failures]))
     return reopened
 
 

@@ -123,13 +123,13 @@ union select format('subscription %I (needs a superuser)', subname) from pg_subs
   join pg_database d on d.oid = subdbid where datname = current_database() and not current_setting('is_superuser')::bool
  order by 1"""
 
-# ``drkit backup --final`` turns this setting on before it dumps, but a restored database must be writable. PostgreSQL
+# A move turns this setting on before its final backup dumps, but a restored database must be writable. PostgreSQL
 # stores a value as it was spelled, so two odd spellings distinguish drkit's setting from one that the user has made.
 READ_ONLY = "default_transaction_read_only"
 READ_ONLY_ADDED = "tRUe"
-"""How ``drkit backup --final`` spells "true" where the user had not set ``READ_ONLY``."""
+"""How a move spells "true" where the user had not set ``READ_ONLY``."""
 READ_ONLY_REPLACED = "TRuE"
-"""How ``drkit backup --final`` spells "true" where the user had turned ``READ_ONLY`` off."""
+"""How a move spells "true" where the user had turned ``READ_ONLY`` off."""
 
 _LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
 _FIRST_MAJOR_WITH_PROVIDERS = 15
@@ -440,7 +440,7 @@ def _read_settings_property(session: SqlSession) -> list[RoleSettings]:
 
 
 def _before_final_backup(name: str, value: str) -> str | None:
-    """Return the value that a setting had before ``drkit backup --final``, or None if that command has added it."""
+    """Return the value that a setting had before a move, or None if the move has added it."""
     if name == READ_ONLY and value == READ_ONLY_ADDED:
         return None
     if name == READ_ONLY and value == READ_ONLY_REPLACED:

@@ -47,7 +47,7 @@ def toy_site(todo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sit
 
 
 def back_up(site: Site) -> BackupReport:
-    return backup(site, BackupRequest(), pytest.fail, PlainReporter())
+    return backup(site, BackupRequest(), PlainReporter())
 
 
 def test_source_is_backed_up_and_shows_only_its_public_details(toy_site: Site) -> None:

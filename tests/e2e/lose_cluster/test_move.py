@@ -8,13 +8,14 @@ import pytest
 from tests.support.hollow.node_agent import SANDBOX_ANNOTATION, STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
 from tests.support.hollow.servers import HollowNetwork, HollowServer
-from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, configure, deploy_shop
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, configure, deploy_shop, kill_at
 from tests.support.site import Site
+from tests.support.stages import variants
 from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.slow
 
 LEDGER = "/var/log/acknowledged"
 """On each server: the time of each write that the shop has made there."""
@@ -25,29 +26,77 @@ WRITE = (
 MOVE = ("restore", "--to=new-cluster", "--confirm=k3s")
 
 
+@pytest.mark.parametrize("megabytes", variants((20, 1000), main=(20,)))
 def test_move_loses_no_write(
-    owner: Site, network: HollowNetwork, record_property: Callable[[str, object], None]
+    owner: Site, network: HollowNetwork, record_property: Callable[[str, object], None], megabytes: int
 ) -> None:
     old, new = start_writing_shop(owner, network)
-    old.run(f"cd {STORAGE}/*_shop_data; head -c 200M /dev/urandom >video")
-    owner.run("backup")
+    old.run(f"cd {STORAGE}/*_shop_data; head -c {megabytes}M /dev/urandom >video")
 
     assert "add --confirm k3s" in owner.run("restore", "--to=new-cluster", expect=16).err
-    assert owner.run(*MOVE, "--json").json()["verified"] is True
+    moved = owner.run(*MOVE, "--json")
+    assert moved.json()["verified"] is True
+    assert "changed during the move" not in moved.err
 
-    acknowledged = old.run(f"cat {LEDGER}").split()
-    assert set(acknowledged) <= set(new.run(f"cat {STORAGE}/*_shop_data/writes").split())
-    assert f"file-{acknowledged[-1]}" in new.run(f"cat {STARTED_PODS}/shop_web-*").split()
-    assert old.run("systemctl is-enabled k3s || true") == "disabled\n"
-
+    acknowledged = assert_has_moved(old, new)
     outage = float(new.run(f"head -n 1 {LEDGER}")) - float(acknowledged[-1])
     record_property("outage_seconds", round(outage, 1))
     assert outage < 120, "a generous bound, because other tests may share the machine"
 
 
+@pytest.mark.hours
+def test_move_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
+    old, new = start_writing_shop(owner, network)
+
+    kill_at(owner, "files new", "--to=new-cluster")
+    old.run("k3s kubectl create configmap late --namespace=shop")
+
+    for step in ("load-volume shop/data", "final-backup", "update-volume shop/data", "fence", "open-gate"):
+        kill_at(owner, step, "--to=new-cluster", "--resume")
+
+    report = owner.run(*MOVE, "--resume", "--json").out
+    assert "has them as before: configmaps shop/late;" in report
+    assert_has_moved(old, new)
+
+
+@pytest.mark.hours
+def test_old_cluster_serves_again_after_a_killed_move_is_given_up(owner: Site, network: HollowNetwork) -> None:
+    old, _ = start_writing_shop(owner, network)
+    old.run("k3s kubectl create deployment client --image=nginx:1; k3s kubectl rollout status deployment/client")
+
+    kill_at(owner, "update-volume shop/data", "--to=new-cluster")
+    assert "Running" not in old.run("k3s kubectl get pods --selector=app=client")
+
+    assert "the old cluster serves again" in owner.run("teardown", "--to=new-cluster", expect=16).err
+    old.run(AWAIT_SHOP)
+
+
+@pytest.mark.hours
+def test_move_fails_if_an_application_is_upgraded_meanwhile(owner: Site, network: HollowNetwork) -> None:
+    old, _ = start_writing_shop(owner, network)
+
+    kill_at(owner, "files new", "--to=new-cluster")
+    old.run(f"k3s kubectl set image --namespace=shop deployment/web web=nginx:2; {AWAIT_SHOP}")
+
+    errors = owner.run(*MOVE, "--resume", expect=None).err
+    assert "shop/web got another image during the move" in errors
+    assert "the old cluster serves again" in errors
+    old.run(AWAIT_SHOP)
+
+
+def assert_has_moved(old: HollowServer, new: HollowServer) -> list[str]:
+    """Return the times of the writes that the old cluster has acknowledged."""
+    acknowledged = old.run(f"cat {LEDGER}").split()
+    assert set(acknowledged) <= set(new.run(f"cat {STORAGE}/*_shop_data/writes").split())
+    assert f"file-{acknowledged[-1]}" in new.run(f"cat {STARTED_PODS}/shop_web-*").split()
+    assert old.run("systemctl is-enabled k3s || true") == "disabled\n"
+
+    return acknowledged
+
+
+@pytest.mark.hours
 def test_old_cluster_serves_again_after_a_failed_move(owner: Site, network: HollowNetwork) -> None:
     old, new = start_writing_shop(owner, network)
-    owner.run("backup")
 
     with owner.start(*MOVE) as running:
         until(lambda: "Running" not in old.run("k3s kubectl get pods --namespace=shop"), seconds=600, every=0.5)
@@ -69,5 +118,6 @@ def start_writing_shop(owner: Site, network: HollowNetwork) -> tuple[HollowServe
     patch = {"spec": {"template": {"metadata": {"annotations": {SANDBOX_ANNOTATION: f"sh -c '{WRITE}'"}}}}}
     old.run("k3s kubectl patch --namespace=shop deployment/web --patch-file=/dev/stdin", json.dumps(patch))
     until(lambda: old.run(f"cat {LEDGER} 2>/dev/null || true"), seconds=120, every=0.5)
+    owner.run("backup")
 
     return old, new

@@ -8,10 +8,9 @@ from drkit.config.loader import load_config
 from tests.support.hollow.node_agent import PROVISIONER_LABEL, PROVISIONER_ROLE, STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
 from tests.support.hollow.servers import HollowNetwork, HollowServer
-from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, configure
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, configure, kill_at
 from tests.support.runbooks import guide
 from tests.support.site import Site
-from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
@@ -90,6 +89,8 @@ def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site,
 
     database = "/var/lib/rancher/k3s/server/db/etcd/member/snap/db"
     server.run(f"systemctl stop k3s; echo garbage >{database}; systemctl start --no-block k3s")
+    without_api = owner.run("backup", "--json", expect=3).json()["point"]["sources"]
+    assert {source["name"]: source["status"] for source in without_api}["volumes/shop/data"] == "ok"
     repair(owner)
 
     server.run(AWAIT_SHOP)
@@ -196,20 +197,6 @@ def repair(owner: Site, *options: str) -> dict[str, Any]:
 
     assert any("backed up as recovery point" in finding["message"] for finding in result["protection"])
     return result
-
-
-def kill_at(owner: Site, step: str, *options: str) -> None:
-    """Start or continue a repair, and kill it once the journals show that a step has started."""
-
-    def has_started() -> bool:
-        journals = owner.path.glob("state/drkit/restores/*/*.jsonl")
-        return any(f'"step":"{step}"' in journal.read_text().replace('": "', '":"') for journal in journals)
-
-    with owner.start("restore", "--confirm=k3s", *options) as running:
-        until(lambda: has_started() or running.poll() is not None, every=0.02, seconds=300)
-        running.kill()
-
-    assert has_started()
 
 
 def images_of_shop(server: HollowServer) -> set[str]:

@@ -1,48 +1,122 @@
-"""One cluster in a Hetzner project loses a worker, then its control plane node, and is then moved."""
+"""One cluster in a Hetzner project loses a worker and its control plane node, is moved, and loses its database."""
 
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 
 import pytest
 from docker import DockerClient
+from hcloud.servers import BoundServer
 
+from drkit.target.providers.hetzner.servers import private_addresses
+from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.rehearsal_story import run_init
 from tests.support.lab.world import World, open_world
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 CONFIRM = ("the cluster's name", "k3s")
+_SECONDS = 600
 
 
-def test_worker_and_control_plane_are_lost_and_the_cluster_moves(world: World) -> None:
+def test_cluster_is_repaired_and_moved(world: World, record_property: Callable[[str, object], None]) -> None:
     machine = run_init(world)
+    replace_worker(world, machine)
 
+    # The datastore's backup now names the wrong primary.
+    fail_over(world)
+    with world.writing() as times:
+        replace_control_plane(world, machine)
+    record_property("control_plane_outage_seconds", longest_pause(times))
+
+    with world.writing() as times:
+        move(world, machine)
+    record_property("move_outage_seconds", longest_pause(times))
+
+    replace_broken_database(world, machine)
+
+
+def replace_worker(world: World, machine: AdminMachine) -> None:
     worker = world.kubectl("-n", "wiki", "get", "pods", "-o", "jsonpath={..nodeName}")
-    power_off(world, worker)
+    find_server(world, worker).power_off().wait_until_finished()
     world.kubectl("wait", "--for=condition=Ready=Unknown", "--timeout=180s", f"node/{worker}")
 
-    screen = machine.type("drkit restore", [CONFIRM])
-    assert f"power off {worker}, and replace it" in screen
+    assert f"power off {worker}, and replace it" in machine.type("drkit restore", [CONFIRM])
     assert "a.png" in world.in_wiki("cat /tmp/seen-at-start")
     world.assert_nothing_is_lost()
+    await_instances(world, 2)
 
+
+def fail_over(world: World) -> None:
+    primary = database_status(world, "currentPrimary")
+    world.kubectl("-n", "postgres", "delete", "pod", primary, "--grace-period=1")
+
+    until(lambda: database_status(world, "currentPrimary") != primary, _SECONDS, 1)
+    await_instances(world, 2)
+
+
+def replace_control_plane(world: World, machine: AdminMachine) -> None:
     world.write("newer than any backup")
-    next(server for server in world.servers() if server.name == "server-1").delete().wait_until_finished()
+    primary = database_status(world, "currentPrimary")
+    lost = find_server(world, "server-1")
+    lost.power_off().wait_until_finished()
 
     machine.type("drkit restore", [CONFIRM])
+
+    assert private_addresses(find_server(world, "server-1")) == private_addresses(lost)
+    delete_stopped_servers(world)
+    await_instances(world, 2)
+    assert database_status(world, "currentPrimary") == primary
     world.assert_nothing_is_lost()
 
+
+def move(world: World, machine: AdminMachine) -> None:
     world.write("just before the move")
     machine.type("drkit restore --to new-cluster", [CONFIRM])
 
-    for old in (server for server in world.servers() if server.status == "off"):
-        old.delete().wait_until_finished()
+    delete_stopped_servers(world)
     world.assert_nothing_is_lost()
 
 
-def power_off(world: World, name: str) -> None:
-    next(server for server in world.servers() if server.name == name).power_off().wait_until_finished()
+def replace_broken_database(world: World, machine: AdminMachine) -> None:
+    machine.type("drkit backup")
+
+    instances = world.kubectl("-n", "postgres", "get", "pods", "-l", "cnpg.io/podRole=instance", "-o", "name").split()
+    for pod in instances:
+        world.kubectl("-n", "postgres", "exec", pod, "-c", "postgres", "--", "sh", "-c", 'rm -r "$PGDATA/global"')
+    world.kubectl("-n", "postgres", "delete", *instances, "--grace-period=1")
+    await_instances(world, 0)
+
+    screen = machine.type("drkit undo postgres", [CONFIRM])
+
+    assert "no instance of postgres/main-db is ready" in screen
+    assert world.kubectl("get", "pv", "-o", "jsonpath={..phase}").split().count("Released") == len(instances)
+    world.assert_nothing_is_lost()
+
+
+def database_status(world: World, field: str) -> str:
+    cluster = "clusters.postgresql.cnpg.io/main-db"
+    return world.kubectl("-n", "postgres", "get", cluster, "-o", f"jsonpath={{.status.{field}}}")
+
+
+def await_instances(world: World, ready: int) -> None:
+    until(lambda: int(database_status(world, "readyInstances") or 0) == ready, _SECONDS, 1)
+
+
+def longest_pause(times: list[float]) -> float:
+    return round(max(later - earlier for earlier, later in pairwise(times)), 1)
+
+
+def find_server(world: World, name: str) -> BoundServer:
+    return next(server for server in world.servers() if server.name == name)
+
+
+def delete_stopped_servers(world: World) -> None:
+    for server in world.servers():
+        if server.status == "off":
+            server.delete().wait_until_finished()
 
 
 @pytest.fixture

@@ -78,8 +78,8 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     site = shop.site
     site.run("backup")
     shop.write("last")
-    site.run("backup", "--final", expect=2)
-    site.run("backup", "--final", "--confirm", "shop")
+    with final_backup.read_only(sources := discover_sources(start_discovery(shop.archive.config))):
+        site.run("backup")
     with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
         shop.write("too late")
 
@@ -104,7 +104,7 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     site.run("restore", "--to", "spare", "--allow-data-loss")
     assert shop.restored() == ["last"]
 
-    site.run("backup", "--reopen")
+    final_backup.reopen(sources)
     shop.write("open again")
 
 

@@ -94,7 +94,6 @@ def test_missing_secret_fails_only_its_database(
     hidden = secret.rename(site.path / "hidden")
     assert "databases.blog.dsn" in site.run("backup", expect=3).err
     assert {source["name"] for source in site.points()[0]["sources"] if source["status"] != "ok"} == {"database/blog"}
-    assert "may still be read-only" in site.run("backup", "--reopen", expect=3).err
 
     hidden.rename(secret)
     site.run("backup")

@@ -5,6 +5,7 @@ import json
 from tests.support.hollow.node_agent import STORAGE
 from tests.support.hollow.servers import HollowServer
 from tests.support.site import PASSPHRASE, Site
+from tests.support.waiting import until
 
 FIRST_SERVER = {"cluster-init": True, "token": "a-token-for-tests"}
 SHOP = """
@@ -74,3 +75,17 @@ def configure(owner: Site, spares: list[HollowServer]) -> None:
 
     owner.config.write_text(json.dumps(config))
     owner.environment["PASSPHRASE"] = PASSPHRASE
+
+
+def kill_at(owner: Site, step: str, *options: str) -> None:
+    """Start or continue a restore, and kill it once the journals show that a step has started."""
+
+    def has_started() -> bool:
+        journals = owner.path.glob("state/drkit/restores/*/*.jsonl")
+        return any(f'"step":"{step}"' in journal.read_text().replace('": "', '":"') for journal in journals)
+
+    with owner.start("restore", "--confirm=k3s", *options) as running:
+        until(lambda: has_started() or running.poll() is not None, every=0.02, seconds=300)
+        running.kill()
+
+    assert has_started()

@@ -5,11 +5,15 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -177,6 +181,40 @@ class World:
         self.in_wiki(f"mkdir -p uploads; echo {text} >uploads/{name}")
         until(lambda: self._request(name, text) and self._request(name) == text, _SECONDS, 1)
         self.stored[name] = text
+
+    @contextmanager
+    def writing(self) -> Iterator[list[float]]:
+        """Write rows through the site during the block, and then require all that it has acknowledged.
+
+        Yields:
+            The times of the acknowledgments, in seconds on the monotonic clock.
+        """
+        ledger: dict[str, float] = {}
+        times: list[float] = []
+        has_ended = threading.Event()
+
+        def write_rows() -> None:
+            while not has_ended.wait(0.5):
+                name = uuid.uuid4().hex
+                if self._request(name, name) and self._request(name) == name:
+                    ledger[name] = time.monotonic()
+
+        with ThreadPoolExecutor(1) as pool:
+            writer = pool.submit(write_rows)
+            try:
+                yield times
+                last = len(ledger)
+                until(lambda: len(ledger) > last or writer.done(), _SECONDS, 1)
+            finally:
+                has_ended.set()
+
+        writer.result()
+        times += ledger.values()
+        for name in ledger:
+            until(partial(self._has_row, name), _SECONDS, 1)
+
+    def _has_row(self, name: str) -> bool:
+        return self._request(name) == name
 
     def assert_nothing_is_lost(self) -> None:
         files = dict(line.split(":") for line in self.in_wiki("cd uploads; grep -H . *").splitlines())

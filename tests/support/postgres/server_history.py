@@ -200,7 +200,7 @@ class ServerHistory:
 
     def back_up(self) -> BackupReport:
         self.kill_archiver()
-        return backup(self.site, BackupRequest(), lambda _: None, self.archive.reporter)
+        return backup(self.site, BackupRequest(), self.archive.reporter)
 
     def prune(self) -> None:
         """Prune the WAL as if a month had passed, after which this machine's records of it no longer count."""

@@ -65,7 +65,6 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
         ("backup", "--keep", "6m"),
         ("backup", "--keep", "367d"),
         ("backup", "--keep", "90d", "--scheduled"),
-        ("backup", "--note", "upgrade", "--reopen"),
         ("backup", "--note", "two\nlines"),
         ("backup", "--note", "x" * 201),
         ("points", "show", "a", "b", "c"),

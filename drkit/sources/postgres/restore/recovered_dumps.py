@@ -42,7 +42,7 @@ _LIST_UNLOGGED_TABLES = (
 
 
 def reopen_databases(server: RecoveredServer) -> None:
-    """Make the databases writable again, if ``drkit backup --final`` had set them to read-only."""
+    """Make the databases writable again, if a move had set them to read-only."""
     with server.scratch.dsn(server.login).connect() as session:
         final_backup.reopen_all(session)
 
