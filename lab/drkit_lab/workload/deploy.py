@@ -297,14 +297,15 @@ def _apply_objects(shell: _K3sServerShell, manifests: str, real_operator: releas
         try:
             shell.apply("objects", manifests)
         except DrkitError as error:
-            # A webhook's pod is Ready before the API server can reach it.
-            if "failed calling webhook" in str(error):
+            # A webhook's pod is Ready before the API server can reach it. And an API server that has just restarted
+            # answers before it has loaded the definitions.
+            if "failed calling webhook" in str(error) or "no matches for kind" in str(error):
                 return False
             raise
 
         return True
 
-    containers.wait_until("the operator's webhooks did not answer", try_apply, timeout=_WEBHOOK_SECONDS)
+    containers.wait_until("the operator's definitions or webhooks are not served", try_apply, timeout=_WEBHOOK_SECONDS)
 
 
 def _ensure_certificates(shell: _K3sServerShell, lab: LabTopology) -> None:
