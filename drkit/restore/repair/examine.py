@@ -179,6 +179,8 @@ def diagnose(state: ClusterState, chosen: Collection[str], datastore: DatastoreT
     if unknown := sorted(set(chosen).difference(names)):
         raise UsageError(f"--node {unknown[0]}: expected one of {', '.join(names)}")
 
+    _refuse_shared_machine(state.nodes)
+
     nodes = tuple(node.replace(condition=NodeCondition.LOST) if node.name in chosen else node for node in state.nodes)
     if state.api and chosen:  # the other nodes are left alone, whatever their state
         nodes = tuple(node for node in nodes if node.name in chosen or not node.is_lost)
@@ -193,6 +195,20 @@ def diagnose(state: ClusterState, chosen: Collection[str], datastore: DatastoreT
         nodes = tuple(node for node in nodes if not node.is_lost)
 
     return Repair(damage=damage, nodes=nodes)
+
+
+def _refuse_shared_machine(nodes: Sequence[ExaminedNode]) -> None:
+    """Refuse a node whose address leads to a ready one, as after a new hostname. Its fence would stop that one."""
+    ready = {node.address: node.name for node in nodes if node.condition is NodeCondition.READY}
+    for node in nodes:
+        if node.condition is not NodeCondition.READY and (other := ready.get(node.address)):
+            raise PreflightFailed(
+                f"{node.name} is not ready, and the node {other} now has its address {node.address}",
+                f"if that machine was renamed, it still has the data: set node-name: {node.name} in its"
+                f" /etc/rancher/k3s/config.yaml, restart k3s, and run: kubectl delete node {other}\n"
+                f"if {other} is another machine: kubectl delete node {node.name}, and drkit undo each of its"
+                " applications",
+            )
 
 
 def _find_damage(

@@ -17,7 +17,9 @@ ETCD = DatastoreType.EMBEDDED_ETCD
 def repair_of(servers: str, agents: str = "", *, chosen: str = "", datastore: DatastoreType = ETCD) -> Repair | None:
     """Each word is the condition of a node. The API server works if a k3s server is ready."""
     nodes = [
-        ExaminedNode(name=f"{role}-{number}", role=cast("Role", role), condition=NodeCondition(word), address="")
+        ExaminedNode(
+            name=f"{role}-{number}", role=cast("Role", role), condition=NodeCondition(word), address=f"{role}{number}"
+        )
         for role, words in (("server", servers), ("agent", agents))
         for number, word in enumerate(words.split(), start=1)
     ]
@@ -70,3 +72,14 @@ def test_datastore_that_others_share_is_never_replaced() -> None:
 def test_cluster_without_any_node_is_lost() -> None:
     with pytest.raises(ClusterIsLost):
         repair_of("lost", "lost")
+
+
+@pytest.mark.parametrize("chosen", [(), ("old-name",)])
+def test_renamed_machine_is_never_fenced(chosen: tuple[str, ...]) -> None:
+    old = ExaminedNode(name="old-name", role="server", condition=NodeCondition.RUNNING, address="10.0.0.2")
+    state = ClusterState(
+        nodes=(old, old.replace(name="new-name", condition=NodeCondition.READY)), api=cast("KubeApi", object())
+    )
+
+    with pytest.raises(PreflightFailed, match="new-name now has its address"):
+        diagnose(state, chosen, ETCD)
