@@ -21,7 +21,7 @@ from drkit.sources.interfaces.source import Details
 from drkit.sources.kinds import content_of, continuous_kinds, group_by_application
 from drkit.steps.plan_findings import PlanCode
 from drkit.steps.request import LATEST, RestoreRequest
-from drkit.vault.points.applications import Application, fallback_of
+from drkit.vault.points.applications import Application
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import BackupSet, SelectedSource
 
@@ -86,18 +86,13 @@ def _applications(backups: Backups, chosen: Iterable[SelectedSource]) -> tuple[A
 
 
 def _newest_common_point(backups: Backups, group: Sequence[SelectedSource]) -> Point | None:
-    """Return the newest point that has all of a group. The files of a database can stand for its failed dump."""
-    applications = _applications(backups, group)
+    """Return the newest point that has all of a group."""
     points = backups.catalog.points
-
-    def has_source(names: set[str], source: str) -> bool:
-        files = fallback_of(source, applications)
-        return source in names or (bool(files) and names.issuperset(files))
+    needed = {choice.source.name for choice in group}
 
     oldest_files = max(points.index(choice.point) for choice in group if choice.source.linked)
     for point in points[oldest_files:]:
-        names = {entry.name for entry in point.restorable_sources}
-        if all(has_source(names, choice.source.name) for choice in group):
+        if needed <= {entry.name for entry in point.restorable_sources}:
             return point
 
     return None
