@@ -17,7 +17,7 @@ from drkit.backup.browse.renamed_sources import current_names
 from drkit.common.findings import Finding
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.config.sections import SOURCE_GROUPS, may_be_deleted, source_matches, source_names
+from drkit.config.sections import DATABASES, SOURCE_GROUPS, may_be_deleted, source_matches, source_names
 from drkit.sources.kinds import expected_sources, find_kind
 from drkit.vault.points import selection
 from drkit.vault.points.applications import Application
@@ -174,7 +174,7 @@ def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[Finding]:
     """Check the newest cluster point and the newest database point, so that neither hides the other."""
     newest_by_id = {}  # one point may be the newest of both groups
     for group in SOURCE_GROUPS:
-        newest = next((point for point in points if point.has_group(group)), None)
+        newest = next((point for point in points if _has_looked_for(point, group)), None)
         if newest is not None:
             newest_by_id[newest.id] = newest
 
@@ -184,6 +184,10 @@ def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[Finding]:
             yield Finding(code=INCOMPLETE, message=message)
         elif point.incomplete_in:
             yield Finding(message=f"{message} in vault {', '.join(point.incomplete_in)}")
+
+
+def _has_looked_for(point: Point, group: str) -> bool:
+    return point.has_group(group) or (group == DATABASES and point.summary.without_databases)
 
 
 def _future_point_problems(points: Sequence[Point], now: datetime) -> Iterator[Finding]:

@@ -22,10 +22,10 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.postgres import CLUSTER_LABEL
-from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, without_kind
+from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, split_workload, without_kind, workload_of
 from drkit.common import process
 from drkit.common.errors import SourceFailed
-from drkit.common.text_format import shorten
+from drkit.common.text_format import printable, shorten
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.sources.dump_parts import parts_of_dump
@@ -33,6 +33,7 @@ from drkit.sources.inventory.dumps import Role, ask_roles, choose_source, is_con
 from drkit.sources.inventory.record import DatabaseServer
 from drkit.sources.inventory.server_processes import (
     POSTGRES,
+    SQLITE,
     Container,
     ContainerKey,
     ServerProcess,
@@ -109,10 +110,12 @@ def find_database_servers(
     volumes: Sequence[FoundVolume],
     dumped_before: Sequence[DatabaseServer],
 ) -> list[FoundServer]:
-    """Return the servers in the containers that write to a volume, except those of CloudNativePG."""
+    """Return the servers and the databases that are in no volume, except those of CloudNativePG."""
     mounts_by_container = _mounts_of_running_containers(volumes)
     containers = [Container(first.mount.pod, first.mount.container) for first, *_ in mounts_by_container.values()]
-    processes = find_server_processes(containers, api, nodes)
+    visible = list(_visible_containers(storage))
+    without_volume = [container for container in visible if container.key not in mounts_by_container]
+    processes = find_server_processes([*containers, *without_volume], api, nodes)
 
     candidates = _group_by_workload(containers, processes, mounts_by_container)
     running = {candidate.server.key for candidate in candidates}
@@ -136,7 +139,55 @@ def find_database_servers(
     with process.thread_pool(_MAX_WORKERS, "probe databases") as pool:
         found = [*pool.map(probe, candidates), *absent]
 
+    known = {server.server.key for server in found}
+    for server in _find_outside_volumes(visible, processes):
+        if server.server.key not in known and not is_configured(config, server.server):
+            known.add(server.server.key)
+            found.append(server)
+
     return [_with_primary(server, found) for server in found]
+
+
+def _visible_containers(storage: ClusterStorage) -> Iterator[Container]:
+    """Yield the running containers of lasting workloads, if their node can see their processes."""
+    for pod in storage.pods:
+        kind, _name = split_workload(workload_of(pod))
+        if kind in SERVER_KINDS:
+            containers = (Container(pod, spec["name"]) for spec in fields.items(pod, "spec", "containers"))
+            yield from (container for container in containers if container.is_running and container.id)
+
+
+def _find_outside_volumes(containers: Iterable[Container], processes: ServersByContainer) -> Iterator[FoundServer]:
+    """Yield the databases in a container's own files or in an ``emptyDir``. A Redis there is a cache."""
+    for container in containers:
+        for found in processes.get(container.key, ()):
+            paths = [path for path in found.paths if _ends_with_pod(container, path) and not _is_temporary(path)]
+            if not paths or found.engine.files:
+                continue
+
+            server = DatabaseServer(
+                workload=without_kind(workload_of(container.pod)),
+                container=container.name,
+                preset=found.engine.preset,
+                title=found.engine.title,
+            )
+            place = printable(shorten(str(paths[0]), _MAX_REASON_CHARACTERS))
+            reason = f"{place} is in no claim, and is lost with its pod"
+            yield FoundServer(server=server, protection=Protection.NOT_COVERED, reason=reason)
+
+
+def _ends_with_pod(container: Container, path: PurePosixPath) -> bool:
+    pod_spec = fields.mapping(container.pod, "spec")
+    spec = next(spec for spec in fields.items(pod_spec, "containers") if spec["name"] == container.name)
+    empty_dirs = {volume["name"] for volume in fields.items(pod_spec, "volumes") if "emptyDir" in volume}
+
+    around = [mount for mount in fields.items(spec, "volumeMounts") if path.is_relative_to(mount["mountPath"])]
+    innermost = max(around, key=lambda mount: len(mount["mountPath"]), default=None)
+    return innermost is None or innermost["name"] in empty_dirs
+
+
+def _is_temporary(path: PurePosixPath) -> bool:
+    return "tmp" in path.parts or "cache" in str(path).lower()
 
 
 def _mounts_of_running_containers(volumes: Iterable[FoundVolume]) -> dict[ContainerKey, list[_VolumeMount]]:
@@ -161,6 +212,9 @@ def _group_by_workload(
         first_mount = mounts[0].mount
 
         for found in processes.get(container.key, ()):
+            if found.engine is SQLITE:
+                continue
+
             paths = _locate(found, mounts)
 
             # A Redis outside the volumes is a cache. And inside a container, the processes of others may be visible.

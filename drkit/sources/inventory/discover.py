@@ -30,7 +30,8 @@ def sources_in_cluster(kind: str, call: DiscoveryCall, api: KubeClient) -> list[
         case "database":
             known = known_databases(call)
             in_pods = pod_sources(call.config, api, known.postgres)
-            return [*cnpg_sources(call.config, api, known.skipped_clusters), *in_pods]
+            in_clusters = cnpg_sources(call.config, api, known.skipped_clusters, expects_any=not known.has_no_clusters)
+            return [*in_clusters, *in_pods]
         case _:
             return []
 

@@ -56,6 +56,8 @@ class InventoryRecord(Value):
     """Those of them that can be read without the API server: they need no mount, no hook and no stop."""
     skipped_clusters: tuple[Ref, ...] = ()
     """The CloudNativePG clusters that an annotation leaves out."""
+    has_no_clusters: bool = False
+    """Whether CloudNativePG had no cluster at all."""
     given_storage: tuple[Ref, ...] = ()
     """The result of ``list_given_storage``."""
 

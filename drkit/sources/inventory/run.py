@@ -53,6 +53,7 @@ class Inventory:
             servers=tuple(found.server for found in self.servers if found.protection is Protection.DUMP),
             volumes={volume.ref: tuple(volume.options.vaults) for volume in self.volumes if volume.is_backed_up},
             skipped_clusters=tuple(ref for ref, is_backed_up in self.clusters.items() if not is_backed_up),
+            has_no_clusters=not self.clusters,
             given_storage=tuple(list_given_storage(self.storage)),
         )
 
@@ -81,6 +82,7 @@ class KnownDatabases:
     postgres: Sequence[PodDatabase]
     commands: Sequence[CommandSourceConfig]
     skipped_clusters: Collection[Ref]
+    has_no_clusters: bool
 
 
 def current_inventory(call: DiscoveryCall) -> Inventory:
@@ -107,6 +109,7 @@ def known_databases(call: DiscoveryCall) -> KnownDatabases:
         postgres=[entry for entry in postgres_entries(config, record.servers) if exists(entry.workload)],
         commands=[entry for entry in command_entries(config, record.servers) if exists(entry.workload)],
         skipped_clusters=record.skipped_clusters,
+        has_no_clusters=record.has_no_clusters,
     )
 
 

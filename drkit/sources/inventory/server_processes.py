@@ -38,7 +38,7 @@ ContainerKey = tuple[str, str, str]
 
 @dataclass(frozen=True, kw_only=True)
 class Engine:
-    """A database server that drkit can dump."""
+    """A database server that drkit can dump, or SQLite."""
 
     title: str
     preset: str
@@ -47,6 +47,9 @@ class Engine:
     files: tuple[str, ...] = ()
     """What belongs to it in that directory, if it shares the directory with other programs."""
 
+
+SQLITE = Engine(title="SQLite", preset="")
+"""It runs inside any program, and is backed up with the files of its volume."""
 
 _POSTGRESQL = Engine(title="PostgreSQL", preset=POSTGRES)
 _REDIS_FILES = ("dump.rdb", "appendonly.aof", "appendonlydir")
@@ -63,6 +66,7 @@ _ENGINES = {
 
 # The argument is a pattern for the names of processes. A child of such a process is passed over, because PostgreSQL has
 # one for each connection. The open files are MongoDB's lock, and InnoDB's redo log, which may be in another volume.
+# The second loop finds the SQLite databases that a process has open for writing.
 # A pod chooses the names of its processes and directories, and the echo of dash would make a new line of their "\n".
 _SCRIPT = r"""
 for comm in $(grep -lxE "$1" /proc/[0-9]*/comm 2>/dev/null); do
@@ -74,6 +78,15 @@ for comm in $(grep -lxE "$1" /proc/[0-9]*/comm 2>/dev/null); do
     printf 'directory %s\n' "$(readlink "$process/cwd" | head -n 1)"
     printf 'part %s\n' "$(readlink "$process/cwd/pg_wal" | head -n 1)"
     ls -l "$process/fd" | sed -nE 's,.* -> (/.*)/(mongod\.lock|ib_logfile0|#innodb_redo/.*)$,part \1,p'
+done 2>/dev/null
+
+ls -lq /proc/[0-9]*/fd 2>/dev/null | awk '
+    /^\/proc\/[0-9]+\/fd:$/ { directory = substr($0, 1, length($0) - 1) }
+    /^l.w.* -> \/.*\.(db3?|sqlite3?)$/ { sub(/ -> .*/, ""); print directory "/" $NF }
+' | while read -r file; do
+    [ -f "$file" ] && [ "$(timeout 2 head -c 15 "$file")" = 'SQLite format 3' ] || continue
+    printf 'process SQLite %s\n' "$(tr '\n' ' ' <"${file%/fd/*}/cgroup")"
+    printf 'part %s\n' "$(readlink "$file" | head -n 1)"
 done 2>/dev/null
 exit 0
 """
@@ -183,7 +196,7 @@ def parse_processes(output: str) -> Iterator[ServerProcess]:
     for section in f"\n{output}".split("\nprocess ")[1:]:
         first_line, *lines = section.split("\n")
         name, _, control_groups = first_line.partition(" ")
-        engine = _ENGINES.get(name)
+        engine = SQLITE if name == SQLITE.title else _ENGINES.get(name)
         if engine is None:
             continue
 

@@ -24,7 +24,7 @@ from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.sql.session import ManagedSession, StatementFailed, indicates_server_loss
 from drkit.common import process
-from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
+from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
 from drkit.common.isolated_work import run_isolated
 from drkit.common.retries import INTERRUPTION, retry
 from drkit.common.stall_timer import StallTimer
@@ -58,18 +58,24 @@ class InstanceLost(SourceInterrupted):
     """The instance was deleted, restarted or replaced by a failover while it was read."""
 
 
-def cnpg_sources(config: Config, kube: KubeClient, skipped: Collection[Ref] = ()) -> list[Source]:
+def cnpg_sources(
+    config: Config, kube: KubeClient, skipped: Collection[Ref] = (), *, expects_any: bool = True
+) -> list[Source]:
     """Return the database and role sources of all CloudNativePG clusters that are not skipped.
 
     Without permission to list all namespaces, only the configured clusters are used. A cluster that cannot be queried
     becomes a ``FailedSource``.
+
+    Args:
+        expects_any: whether there may be a cluster, if the API server is down.
     """
     entries = {entry.cluster: entry for entry in config.databases if isinstance(entry, CnpgDatabase)}
     try:
         listed = _list_clusters(kube, entries)
         entries = {cluster: entry for cluster, entry in entries.items() if cluster in listed or not entry.optional}
     except SourceFailed as error:
-        return _unlisted_sources(config, entries, error)
+        is_nothing_missed = isinstance(error, KubeUnreachable) and not (entries or expects_any)
+        return [] if is_nothing_missed else _unlisted_sources(config, entries, error)
 
     clusters = sorted({*entries, *(cluster for cluster in listed if cluster not in skipped)})
     checksums = config.fingerprints == "content"

@@ -57,7 +57,7 @@ def require_disk(directory: VolumeDirectory) -> str:
     if result.status != 0 or len(sections) != _SECTIONS:
         raise SourceFailed(
             f"{node.name}: {directory.path} is not a readable directory",
-            "check that its disk is mounted, and that it is no symlink",
+            "check that its disk is mounted; if it is a symlink, replace that with a bind mount",
         )
 
     real_path, mount_table, fstab = sections

@@ -90,7 +90,9 @@ def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site,
     database = "/var/lib/rancher/k3s/server/db/etcd/member/snap/db"
     server.run(f"systemctl stop k3s; echo garbage >{database}; systemctl start --no-block k3s")
     without_api = owner.run("backup", "--json", expect=3).json()["point"]["sources"]
-    assert {source["name"]: source["status"] for source in without_api}["volumes/shop/data"] == "ok"
+    statuses = {source["name"]: source["status"] for source in without_api}
+    assert statuses["volumes/shop/data"] == "ok"
+    assert "database" not in statuses
     repair(owner)
 
     server.run(AWAIT_SHOP)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shutil
+import sqlite3
 import subprocess
 import time
-from pathlib import Path
+from contextlib import closing
+from pathlib import Path, PurePosixPath
 from types import SimpleNamespace
 from typing import cast
 
@@ -18,12 +20,13 @@ from drkit.common import stall_timer
 from drkit.common.errors import SourceFailed
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory import database_servers
+from drkit.sources.inventory.ask_nodes import ask_nodes
 from drkit.sources.inventory.discover import claim_sources
 from drkit.sources.inventory.dumps import Role
-from drkit.sources.inventory.server_processes import Container, find_server_processes
+from drkit.sources.inventory.server_processes import _SCRIPT, Container, find_server_processes, parse_processes
 from drkit.sources.inventory.time_limit import run_with_time_limit
 from drkit.sources.kinds import report_inventory
-from drkit.vault.points.applications import uncovered_volumes
+from drkit.vault.points.applications import Protection, uncovered_volumes
 from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, running_pod
 
 CONTAINER_ID = "a" * 64
@@ -33,9 +36,9 @@ def server_pod(owner: str) -> Object:
     return running_pod("shop/db-0", pod_spec("data"), owner, container_id=CONTAINER_ID)
 
 
-def with_process(program: str, *objects: Object) -> DiscoveryCall:
+def with_process(program: str, *objects: Object, place: str = "directory /mnt/0") -> DiscoveryCall:
     """Return a discovery with a stand-in for the node, which reports a server in the root of the pod's claim."""
-    result = SimpleNamespace(status=0, stdout=f"process {program} 0::/{CONTAINER_ID}\ndirectory /mnt/0\n".encode())
+    result = SimpleNamespace(status=0, stdout=f"process {program} 0::/{CONTAINER_ID}\n{place}\n".encode())
     node = SimpleNamespace(name=NODE, run=lambda *_, **__: result)
     return discovery(*objects, nodes=[cast("Node", node)])
 
@@ -66,6 +69,42 @@ def test_database_with_neither_a_dump_nor_its_files_is_not_covered() -> None:
 
     (volume,) = uncovered_volumes(report_inventory(call).applications)
     assert volume.reason == "its database has no dump, and k8up.io/backup leaves out its files"
+
+
+@pytest.mark.parametrize(
+    ("program", "path", "is_risk"),
+    [
+        ("SQLite", "/data/db.sqlite3", True),
+        ("SQLite", "/scratch/db.sqlite3", True),
+        ("SQLite", "/mnt/0/db.sqlite3", False),
+        ("SQLite", "/var/cache/index.db", False),
+        ("mongod", "/scratch/db", True),
+        ("redis-server", "/scratch", False),
+    ],
+)
+def test_database_that_ends_with_its_pod_is_not_covered(program: str, path: str, *, is_risk: bool) -> None:
+    spec = pod_spec("data") if program == "SQLite" else pod_spec()
+    spec["volumes"].append({"name": "scratch", "emptyDir": {}})
+    spec["containers"][0]["volumeMounts"].append({"name": "scratch", "mountPath": "/scratch"})
+    pod = running_pod("shop/db-0", spec, "StatefulSet/db", container_id=CONTAINER_ID)
+
+    (shop,) = report_inventory(with_process(program, pod, claim("shop/data"), place=f"part {path}")).applications
+
+    reasons = [item.reason for item in shop.data if item.protection is Protection.NOT_COVERED]
+    assert reasons == ([f"{path} is in no claim, and is lost with its pod"] if is_risk else [])
+
+
+def test_node_reports_the_sqlite_databases_that_are_open_for_writing(tmp_path: Path) -> None:
+    (tmp_path / "no-database.db").write_text("text")
+    with closing(sqlite3.connect(tmp_path / "my notes.db")) as database, (tmp_path / "no-database.db").open("a"):
+        database.execute("create table notes (text)")
+        shutil.copy(tmp_path / "my notes.db", tmp_path / "read-only.db")
+
+        with (tmp_path / "read-only.db").open("rb"):
+            (output,) = ask_nodes([LocalNode(NODE)], _SCRIPT, ["no-such-program"]).values()
+
+    paths = [path for found in parse_processes(output) for path in found.paths if path.is_relative_to(tmp_path)]
+    assert paths == [PurePosixPath(tmp_path, "my notes.db")]
 
 
 def test_name_of_a_directory_cannot_report_a_server_in_another_container(tmp_path: Path) -> None:
