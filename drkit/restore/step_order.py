@@ -49,7 +49,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     objects = final_backup or objects
 
     background = graph.add(phases[RestorePhase.BACKGROUND_DATA], after=objects) if graph.has_background else ()
-    data = graph.add(phases[RestorePhase.DATA], after=objects)
+    data = graph.add(phases[RestorePhase.DATA], after=objects, always=final_backup)
     data += graph.add(phases[RestorePhase.EXTERNAL_DATA], after=final_backup)
     data = graph.add(phases[RestorePhase.SERVER_DATA], after=data, awaits=background)
     data = graph.add(phases[RestorePhase.OWNERS], after=data)

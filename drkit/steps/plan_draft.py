@@ -40,7 +40,7 @@ class RestorePhase(Enum):
     POD_NETWORK = auto()
     """Work that needs the pod network, whose plugin may have come with the objects."""
     PRELOAD = auto()
-    """In a move, fill the volumes while the old cluster serves."""
+    """In a move, fill the volumes and create the database servers while the old cluster serves."""
     FINAL_BACKUP = auto()
     """In a move, stop the writers of the old cluster, and back up their data once more."""
     BACKGROUND_DATA = auto()

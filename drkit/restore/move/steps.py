@@ -1,6 +1,7 @@
 """The steps that turn a rebuild into a move.
 
-1. The volumes are filled from the backup with which the move has begun. The old cluster serves meanwhile.
+1. The volumes are filled from the backup with which the move has begun, and CloudNativePG starts its empty clusters.
+   The old cluster serves meanwhile.
 2. The gate of the old cluster stops its writers, and a final backup takes what they have changed. The outage begins.
 3. The new cluster gets the changed files, and the databases from their final dumps.
 4. The old cluster is shut down, and the new one starts its pods and gets the traffic. The outage ends.
@@ -18,6 +19,7 @@ from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.restore.cutover.fencing import Fence, FencedCluster, has_managed_balancer
 from drkit.restore.cutover.old_cluster import recorded_nodes
 from drkit.restore.rebuild import install_k3s
+from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
 from drkit.steps.base import RestoreContext, Step, StepCall
@@ -27,11 +29,13 @@ from drkit.target.infrastructure import Infrastructure
 
 
 def plan_move(draft: PlanDraft) -> None:
-    """Load the files ahead of the final backup, and add the steps that send their changes after it."""
+    """Load the files and create the database servers ahead of the final backup, and send the changes after it."""
     for phase in (RestorePhase.BACKGROUND_DATA, RestorePhase.DATA):
-        loads = [step for step in draft.steps[phase] if isinstance(step, LoadVolume | RestoreHostPath)]
-        draft.steps[phase] = [step for step in draft.steps[phase] if step not in loads]
-        draft.steps[RestorePhase.PRELOAD] += loads
+        early = [
+            step for step in draft.steps[phase] if isinstance(step, LoadVolume | RestoreHostPath | RecreateCluster)
+        ]
+        draft.steps[phase] = [step for step in draft.steps[phase] if step not in early]
+        draft.steps[RestorePhase.PRELOAD] += early
 
     # No pod may start early, because none has its final data before the others.
     draft.steps[RestorePhase.EARLY_RELEASE].clear()

@@ -18,9 +18,11 @@ from drkit.restore.rebuild.node_setups import WriteNodeFiles
 from drkit.restore.rebuild.node_steps import InstallK3s
 from drkit.restore.rebuild.provision import CreateMachine
 from drkit.restore.request_checks import check_request
-from drkit.sources.postgres.restore.database_steps import CreateRoles, planned_loads
+from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
+from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase, planned_loads
 from drkit.sources.volumes.steps import LoadVolume
-from drkit.steps.base import RestorePlan
+from drkit.steps.base import RestorePlan, sort_steps
+from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.target.machines import assign_old_nodes
 from tests.support.builders import source
@@ -295,3 +297,17 @@ def test_rehearsal_in_the_live_cluster_is_refused_before_a_vault_is_opened() -> 
 def test_omitted_postgres_database_is_explained() -> None:
     (note,) = [note for note in resolve_restore(make_backup(reference_sources())).notes if "DNS" not in note]
     assert note.startswith(f"database/{MAIN}/postgres is left out: it is empty")
+
+
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_move_creates_the_database_server_before_the_outage_and_loads_it_after(mode: str) -> None:
+    plan = resolve_restore(make_backup(reference_sources()), mode, operation=Operation.MOVE)
+
+    after_final_backup = {"final-backup"}
+    for step in sort_steps(plan.steps):
+        if after_final_backup.intersection(step.needs):
+            after_final_backup.add(step.id)
+
+    assert {step.id in after_final_backup for step in plan.steps_of(RecreateCluster)} == {False}
+    assert {step.id in after_final_backup for step in plan.steps_of(CreateRoles)} == {True}
+    assert {step.id in after_final_backup for step in plan.steps_of(LoadDatabase)} == {True}
