@@ -120,7 +120,7 @@ class MemoryObjects:
         self._discard(kind.path, current)
         return 200, JSON, current
 
-    def merge_into(self, kind: Resource, current: Object, body: bytes) -> ApiResponse:
+    def merge_into(self, kind: Resource, current: Object, query: dict[str, str], body: bytes) -> ApiResponse:
         """Apply a merge patch if UID and resource version match."""
         change: Object = json.loads(body)
         version = change.get("metadata", {}).pop("resourceVersion", None)
@@ -128,6 +128,10 @@ class MemoryObjects:
             return 409, JSON, failure(409, "the object has been modified")
         if change.get("metadata", {}).get("uid") not in {None, current["metadata"].get("uid")}:
             return 409, JSON, failure(409, "Precondition failed: UID in precondition")
+
+        if query.get("dryRun") == "All":
+            merge(tried := deepcopy(current), change)
+            return 200, JSON, tried
 
         merge(current, change)
         self._record_change(kind.path, "MODIFIED", current)

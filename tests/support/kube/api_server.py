@@ -288,7 +288,9 @@ class MemoryApi(MemoryObjects):
 
         if method == "GET":
             return 200, JSON, current
-        return self.delete(served, current, body) if method == "DELETE" else self.merge_into(served, current, body)
+        return (
+            self.delete(served, current, body) if method == "DELETE" else self.merge_into(served, current, query, body)
+        )
 
     def _bind(self, name: str) -> tuple[int, str, Any]:
         """Refuse a binding. This server has no CEL: a policy denies the one pod that its conditions name in quotes."""
