@@ -17,12 +17,12 @@ from drkit.backup.browse.renamed_sources import current_names
 from drkit.common.findings import Finding
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.config.sections import SOURCE_GROUPS, may_be_deleted, source_matches, source_names
+from drkit.config.sections import DATABASES, SOURCE_GROUPS, may_be_deleted, source_matches, source_names
 from drkit.sources.kinds import expected_sources, find_kind
 from drkit.vault.points import selection
 from drkit.vault.points.applications import Application
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry, UncoveredVolume
+from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import ExpectedSources
 
@@ -98,7 +98,6 @@ class Recoverability(Value):
     problems: tuple[str, ...]
     problem_codes: dict[str, str] = Field(default={}, exclude=True)
     """``UNSEALED`` or ``INCOMPLETE``, for those ``problems`` that ``drkit status`` does not report as they are."""
-    volumes: tuple[UncoveredVolume, ...]
     applications: tuple[Application, ...] = ()
     """As the newest backup of the cluster has found them."""
     inventory_error: str = ""
@@ -109,8 +108,7 @@ def assess_recoverability(
 ) -> Recoverability:
     """Return the status of each source that is configured, was ever complete or is in the newest point.
 
-    ``descriptor`` is that of ``Catalog.newest_cluster_point``, and supplies the applications and the volumes that no
-    source backs up. With None, none are listed.
+    ``descriptor`` is that of ``Catalog.newest_cluster_point``, and supplies the applications.
     """
     points = catalog.points
     configured = expected_sources(config)
@@ -129,7 +127,6 @@ def assess_recoverability(
         sources=tuple(_source_status(name, points, now, configured) for name in names),
         problems=tuple(problem.message for problem in problems),
         problem_codes={problem.message: problem.code for problem in problems if problem.code},
-        volumes=descriptor.volumes if descriptor else (),
         applications=_with_outcomes(descriptor) if descriptor else (),
         inventory_error=descriptor.inventory_error if descriptor else "",
     )
@@ -177,7 +174,7 @@ def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[Finding]:
     """Check the newest cluster point and the newest database point, so that neither hides the other."""
     newest_by_id = {}  # one point may be the newest of both groups
     for group in SOURCE_GROUPS:
-        newest = next((point for point in points if point.has_group(group)), None)
+        newest = next((point for point in points if _has_looked_for(point, group)), None)
         if newest is not None:
             newest_by_id[newest.id] = newest
 
@@ -187,6 +184,10 @@ def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[Finding]:
             yield Finding(code=INCOMPLETE, message=message)
         elif point.incomplete_in:
             yield Finding(message=f"{message} in vault {', '.join(point.incomplete_in)}")
+
+
+def _has_looked_for(point: Point, group: str) -> bool:
+    return point.has_group(group) or (group == DATABASES and point.summary.without_databases)
 
 
 def _future_point_problems(points: Sequence[Point], now: datetime) -> Iterator[Finding]:
