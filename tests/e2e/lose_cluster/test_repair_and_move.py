@@ -1,7 +1,8 @@
-"""One cluster in a Hetzner project loses a worker and its control plane node, is moved, and loses its database."""
+"""Each repair and the move, for a cluster in a Hetzner project, under the drills' probes and write ledger."""
 
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 
 import pytest
 from docker import DockerClient
@@ -11,6 +12,7 @@ from drkit.target.providers.hetzner.servers import private_addresses
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.rehearsal_story import run_init
+from tests.support.lab.under_probes import Observations, create_ledger, under_probes
 from tests.support.lab.world import World, open_world
 from tests.support.waiting import until
 
@@ -20,22 +22,64 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.real, pytest.ma
 CONFIRM = ("the cluster's name", "k3s")
 _SECONDS = 600
 
+Probing = Callable[[World, str], AbstractContextManager[Observations]]
 
-def test_cluster_is_repaired_and_moved(world: World, record_property: Callable[[str, object], None]) -> None:
+
+def test_cluster_is_repaired_and_moved(world: World, probing: Probing) -> None:
+    create_ledger(world)
     machine = run_init(world)
-    replace_worker(world, machine)
+
+    with probing(world, "worker") as observed:
+        replace_worker(world, machine)
+    assert not observed.two_primaries
 
     # The datastore's backup now names the wrong primary.
     fail_over(world)
-    with world.writing() as times:
+    with probing(world, "control-plane") as observed:
         replace_control_plane(world, machine)
-    record_property("control_plane_outage_seconds", longest_pause(times))
+    assert not observed.two_primaries
 
-    with world.writing() as times:
+    # The new cluster counts its timelines from 1 again, which the ledger would take for a second primary.
+    with probing(world, "move"):
         move(world, machine)
-    record_property("move_outage_seconds", longest_pause(times))
 
     replace_broken_database(world, machine)
+
+
+def test_one_of_three_servers_and_then_the_quorum(three_servers: World, probing: Probing) -> None:
+    world = three_servers
+    create_ledger(world)
+    machine = run_init(world)
+
+    with probing(world, "one-server") as observed:
+        lost = node_of_primary(world)
+        find_server(world, lost).power_off().wait_until_finished()
+        world.kubectl("wait", "--for=condition=Ready=Unknown", "--timeout=180s", f"node/{lost}")
+        replace_servers(world, machine)
+    assert not observed.two_primaries
+
+    with probing(world, "quorum") as observed:
+        survivor = node_of_primary(world)
+        for server in world.servers():
+            if server.name != survivor:
+                server.power_off().wait_until_finished()
+        replace_servers(world, machine)
+    assert not observed.two_primaries
+
+
+def node_of_primary(world: World) -> str:
+    primary = world.database_status("currentPrimary")
+    return world.kubectl("-n", "postgres", "get", "pod", primary, "-o", "jsonpath={.spec.nodeName}")
+
+
+def replace_servers(world: World, machine: AdminMachine) -> None:
+    machine.type("drkit restore", [CONFIRM])
+
+    delete_stopped_servers(world)
+    world.kubectl("wait", "--for=condition=Ready", "--timeout=180s", "--all", "nodes")
+    assert len(world.kubectl("get", "nodes", "-l", "node-role.kubernetes.io/etcd", "-o", "name").split()) == 3
+    await_instances(world, 2)
+    world.assert_nothing_is_lost()
 
 
 def replace_worker(world: World, machine: AdminMachine) -> None:
@@ -50,16 +94,16 @@ def replace_worker(world: World, machine: AdminMachine) -> None:
 
 
 def fail_over(world: World) -> None:
-    primary = database_status(world, "currentPrimary")
+    primary = world.database_status("currentPrimary")
     world.kubectl("-n", "postgres", "delete", "pod", primary, "--grace-period=1")
 
-    until(lambda: database_status(world, "currentPrimary") != primary, _SECONDS, 1)
+    until(lambda: world.database_status("currentPrimary") != primary, _SECONDS, 1)
     await_instances(world, 2)
 
 
 def replace_control_plane(world: World, machine: AdminMachine) -> None:
     world.write("newer than any backup")
-    primary = database_status(world, "currentPrimary")
+    primary = world.database_status("currentPrimary")
     lost = find_server(world, "server-1")
     lost.power_off().wait_until_finished()
 
@@ -68,7 +112,7 @@ def replace_control_plane(world: World, machine: AdminMachine) -> None:
     assert private_addresses(find_server(world, "server-1")) == private_addresses(lost)
     delete_stopped_servers(world)
     await_instances(world, 2)
-    assert database_status(world, "currentPrimary") == primary
+    assert world.database_status("currentPrimary") == primary
     world.assert_nothing_is_lost()
 
 
@@ -96,17 +140,8 @@ def replace_broken_database(world: World, machine: AdminMachine) -> None:
     world.assert_nothing_is_lost()
 
 
-def database_status(world: World, field: str) -> str:
-    cluster = "clusters.postgresql.cnpg.io/main-db"
-    return world.kubectl("-n", "postgres", "get", cluster, "-o", f"jsonpath={{.status.{field}}}")
-
-
 def await_instances(world: World, ready: int) -> None:
-    until(lambda: int(database_status(world, "readyInstances") or 0) == ready, _SECONDS, 1)
-
-
-def longest_pause(times: list[float]) -> float:
-    return round(max(later - earlier for earlier, later in pairwise(times)), 1)
+    until(lambda: int(world.database_status("readyInstances") or 0) == ready, _SECONDS, 1)
 
 
 def find_server(world: World, name: str) -> BoundServer:
@@ -123,3 +158,23 @@ def delete_stopped_servers(world: World) -> None:
 def world(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
     with open_world(lab_user, docker_engine, admin_image, agents=2) as opened:
         yield opened
+
+
+@pytest.fixture
+def three_servers(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
+    with open_world(lab_user, docker_engine, admin_image, servers=3, agents=0) as opened:
+        yield opened
+
+
+@pytest.fixture
+def probing(tmp_path: Path, record_property: Callable[[str, object], None]) -> Probing:
+    """Run a part of a story under the probes, and put what they have seen into the test's report."""
+
+    @contextmanager
+    def probe(world: World, part: str) -> Iterator[Observations]:
+        with under_probes(world, tmp_path / f"{part}.jsonl") as observed:
+            yield observed
+
+        record_property(part, observed)
+
+    return probe

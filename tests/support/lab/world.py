@@ -5,15 +5,11 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import threading
-import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -157,11 +153,15 @@ class World:
         for deletion in [server.delete() for server in self.servers()]:
             deletion.wait_until_finished()
 
+    def hetzner(self) -> hcloud.Client:
+        return hcloud.Client(self.api.token, self.api.endpoint, poll_interval=1)
+
     def servers(self) -> list[hcloud.servers.BoundServer]:
-        return hcloud.Client(self.api.token, self.api.endpoint, poll_interval=1).servers.get_all()
+        return self.hetzner().servers.get_all()
 
     def kubectl(self, *words: str, stdin: str = "") -> str:
-        name = next(str(server.name) for server in self.servers() if str(server.name).startswith("server-1"))
+        running_names = [str(server.name) for server in self.servers() if server.status == "running"]
+        name = next(name for name in running_names if name.startswith("server-"))
         argv = ["docker", "exec", "-i", docker_name(self.lab["name"], name), "k3s", "kubectl", *words]
         return subprocess.check_output(argv, input=stdin, text=True)
 
@@ -182,39 +182,9 @@ class World:
         until(lambda: self._request(name, text) and self._request(name) == text, _SECONDS, 1)
         self.stored[name] = text
 
-    @contextmanager
-    def writing(self) -> Iterator[list[float]]:
-        """Write rows through the site during the block, and then require all that it has acknowledged.
-
-        Yields:
-            The times of the acknowledgments, in seconds on the monotonic clock.
-        """
-        ledger: dict[str, float] = {}
-        times: list[float] = []
-        has_ended = threading.Event()
-
-        def write_rows() -> None:
-            while not has_ended.wait(0.5):
-                name = uuid.uuid4().hex
-                if self._request(name, name) and self._request(name) == name:
-                    ledger[name] = time.monotonic()
-
-        with ThreadPoolExecutor(1) as pool:
-            writer = pool.submit(write_rows)
-            try:
-                yield times
-                last = len(ledger)
-                until(lambda: len(ledger) > last or writer.done(), _SECONDS, 1)
-            finally:
-                has_ended.set()
-
-        writer.result()
-        times += ledger.values()
-        for name in ledger:
-            until(partial(self._has_row, name), _SECONDS, 1)
-
-    def _has_row(self, name: str) -> bool:
-        return self._request(name) == name
+    def database_status(self, name: str) -> str:
+        cluster = "clusters.postgresql.cnpg.io/main-db"
+        return self.kubectl("-n", "postgres", "get", cluster, "-o", f"jsonpath={{.status.{name}}}")
 
     def assert_nothing_is_lost(self) -> None:
         files = dict(line.split(":") for line in self.in_wiki("cd uploads; grep -H . *").splitlines())
@@ -228,12 +198,13 @@ class World:
 
 
 @contextmanager
-def open_world(user: LabUser, engine: DockerClient, admin_image: Callable[[], str], *, agents: int) -> Iterator[World]:
+def open_world(
+    user: LabUser, engine: DockerClient, admin_image: Callable[[], str], *, agents: int, servers: int = 1
+) -> Iterator[World]:
     """Start a lab with the sample workload and a wiki, while the image of the owner's machines is built."""
     name = f"{user.prefix}-life"
-    status, image = concurrently(
-        lambda: user.run("up", "--agents", str(agents), "--workload", "--json", name=name).out, admin_image
-    )
+    nodes = (f"--servers={servers}", f"--agents={agents}")
+    status, image = concurrently(lambda: user.run("up", *nodes, "--workload", "--json", name=name).out, admin_image)
 
     lab = json.loads(status)
     topology = running.require_lab(engine, name)
