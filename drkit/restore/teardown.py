@@ -27,6 +27,8 @@ from drkit.target.providers.base import Provider, ResourceResult
 from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
+_REINSTALL_HINT = "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*)"
+
 
 class DestroyedRestore(Value):
     """The result of ``drkit teardown``."""
@@ -41,50 +43,84 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     If that restore is an unfinished move, the old cluster serves again.
 
     Raises:
-        PreflightFailed: there is no such restore, or it used the user's own machines.
+        PreflightFailed: there is no such restore, or it used the user's own machines and is no such move.
         TargetNotEmpty: a restore to the target is running, or the restored cluster is in production.
     """
     config = site.config
     settings = get_target(site.config, target)
 
-    summary = find_destroyable(read_previous(config, target, strict=True))
+    restores = read_previous(config, target, strict=True)
+    summary = find_destroyable(restores)
     if summary is None:
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
+
+    # A later restore may have fenced the old machines, which then must stay off.
     is_unfinished_move = summary.plan.request.operation == Operation.MOVE and not summary.succeeded
+    if is_unfinished_move and summary is restores[0]:
+        return _give_up_move(site, summary, confirm, reporter)
 
     if settings.servers and not settings.creates_machines:
-        # After the fence, the new cluster may be serving.
-        if is_unfinished_move and Fence().id not in summary.completed_steps:
-            with lock_target(config.cluster.name, target):
-                _give_up_move(site, summary, reporter)
-
         raise PreflightFailed(
             f"the machines of {target} are your own: drkit does not delete machines that it did not create",
-            "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
-            " restore; or continue with --resume",
+            f"{_REINSTALL_HINT}, then restore; or continue with --resume",
         )
 
     provider = factory.create_provider(config, target, reporter)
     restore_id = summary.restore_id
     require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
     if not (summary.expires or summary.removed):  # a rehearsal or a repeated teardown needs no confirmation
-        confirm(
-            f"this deletes everything that restore {restore_id} created on {target}, including its machines and their"
-            " disks, and reverts its changes to DNS and load balancer"
-        )
+        confirm(_describe_deletion(summary))
 
     with lock_target(config.cluster.name, target):
         resources = destroy_restore(config, provider, restore_id)
-        if is_unfinished_move:
-            _give_up_move(site, summary, reporter)
 
     return DestroyedRestore(restore=restore_id, resources=resources)
 
 
-def _give_up_move(site: Site, summary: RestoreSummary, reporter: Reporter) -> None:
+def _describe_deletion(summary: RestoreSummary) -> str:
+    return (
+        f"this deletes everything that restore {summary.restore_id} created on {summary.plan.target}, including"
+        " its machines and their disks, and reverts its changes to DNS and load balancer"
+    )
+
+
+def _give_up_move(site: Site, summary: RestoreSummary, confirm: Confirm, reporter: Reporter) -> DestroyedRestore:
+    """Remove the new cluster of an unfinished move, or stop it on the user's own machines, and start the old one."""
     from drkit.restore.move.old_cluster import give_up_move  # noqa: PLC0415 - slow to import
 
-    give_up_move(site, summary.path, reporter)
+    config = site.config
+    target = summary.plan.target
+    deletes_machines = get_target(config, target).creates_machines
+
+    provider = factory.create_provider(config, target, reporter)
+    if deletes_machines:
+        require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))
+    else:
+        _require_not_serving(config, summary)
+
+    removal = _describe_deletion(summary) if deletes_machines else "this gives up the move"
+    confirm(f"{removal}; the old cluster serves again, without anything that was written to the new one")
+
+    with lock_target(config.cluster.name, target):
+        resources = destroy_restore(config, provider, summary.restore_id)
+        give_up_move(site, summary.path, reporter)
+
+    if not deletes_machines:
+        reporter.warn(f"before the next restore to the machines of {target}, {_REINSTALL_HINT}")
+    return DestroyedRestore(restore=summary.restore_id, resources=resources)
+
+
+def _require_not_serving(config: Config, move: RestoreSummary) -> None:
+    """Raise ``TargetNotEmpty`` if a health URL answers although the move has shut down the old cluster."""
+    if move.destroyed or Fence().id not in move.completed_steps:
+        return
+
+    if answers := ", ".join(map(str, health_urls.probe_health_urls(config.health))):
+        raise TargetNotEmpty(
+            f"the new cluster is in production: {answers} answers",
+            f"finish the move: drkit restore --to {move.plan.target} --resume; to give up all data written since, stop"
+            " k3s and its containers on the new machines (k3s-killall.sh), then run the command again",
+        )
 
 
 def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tuple[ResourceResult, ...]:

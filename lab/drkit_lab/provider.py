@@ -197,6 +197,11 @@ class LabProvider:
 
         return self.old_machine_statuses(desired)
 
+    def power_on_old_machines(self, desired: DesiredResources) -> None:
+        with _open_lab(self._engine, self._lab_name) as lab:
+            for container in self._old_containers(lab, desired).values():
+                running.power_on(container)
+
     def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
         if not desired.balancers:
             return ()

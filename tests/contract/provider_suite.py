@@ -55,6 +55,9 @@ class ProviderSuite:
         assert provider.old_machine_statuses(desired) == fenced
         assert all(server.off for server in fenced if server.exists)
 
+        provider.power_on_old_machines(desired)
+        assert not any(server.off for server in provider.old_machine_statuses(desired) if server.exists)
+
     def test_load_balancer_targets_only_the_new_servers(self, provider: Provider, desired: DesiredResources) -> None:
         provider.ensure_shared_resources(desired)
         for server in desired.servers:

@@ -13,9 +13,10 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
+from drkit.common.waiting import NotReady, wait_for
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.cutover.fencing import Fence
-from drkit.restore.move.steps import TakeFinalBackup, final_backup
+from drkit.restore.move.steps import TakeFinalBackup, final_backup, revert_shutdown
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.previous_runs import read_restore
 from drkit.sources.interfaces.source import Source
@@ -38,6 +39,8 @@ from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.site import Site
 
 _MAX_NAMED = 10
+_START_SECONDS = 600.0
+"""How long the old cluster may take to boot, and to start its database servers."""
 
 
 @contextmanager
@@ -57,18 +60,36 @@ def moving(site: Site, backups: Backups, context: RestoreContext) -> Iterator[No
 
     try:
         yield
-    except (DrkitError, KeyboardInterrupt):
+    except (DrkitError, KeyboardInterrupt) as error:
         if old.has_stopped and not old.may_be_shut_down():
-            old.serve_again()
+            old.try_to_serve_again()
+        if old.may_be_shut_down() and isinstance(error, DrkitError):
+            error.add_hint(f"to go back to the old cluster: drkit teardown --to {context.plan.target}")
         raise
 
 
 def give_up_move(site: Site, journal: Path, reporter: Reporter) -> None:
-    """Let the old cluster serve again, however its move has ended. Warn if it cannot be reached."""
+    """Let the old cluster serve again, however far its move has got.
+
+    Raises:
+        DrkitError: the old cluster was shut down, and does not start. Call this again once that is fixed.
+    """
     backups = open_backups(site, RestoreRequest(), reporter)
-    plan = read_restore(journal).plan.replace(sources=(), steps=())
+    history = read_restore(journal)
+
     with ExitStack() as stack:
-        _OldCluster(site, backups, backups.context(plan, stack, restore_id=journal.stem)).serve_again()
+        plan = history.plan.replace(sources=(), steps=())
+        old = _OldCluster(site, backups, backups.context(plan, stack, restore_id=history.restore_id))
+
+        if Fence().id in history.steps:
+            context = backups.context(history.plan, stack, restore_id=history.restore_id)
+            context.results = history.results
+
+            reporter.note("starting the old cluster")
+            revert_shutdown(context)
+            old.serve_after_boot()
+        elif TakeFinalBackup().id in history.steps:
+            old.try_to_serve_again()
 
 
 class _OldCluster:
@@ -174,22 +195,37 @@ class _OldCluster:
         """Return whether the fence has begun. The new cluster then has all data, and may have newer data."""
         return self._context.shared(final_backup).is_fencing or Fence().id in self._context.started
 
-    def serve_again(self) -> None:
-        reporter = self._context.reporter
-
+    def try_to_serve_again(self) -> None:
+        """Release the writers, even after a signal. Warn if that fails."""
         # After a signal, drkit refuses new processes and requests, and exits soon. This cleanup is exempt.
         process.allow_spawning()
         try:
-            with shutdown.reverting(), process.cleaning_up(), self._as_target() as call:
-                gatekeeper(call).change(self._opened)
-                allow_writes(discover_sources(start_discovery(self._site.config)))
+            with shutdown.reverting(), process.cleaning_up():
+                self._serve_again()
         except DrkitError as error:
-            reporter.warn(
+            self._context.reporter.warn(
                 f"the old cluster may still be stopped: {error.message};"
                 f" once its nodes run: drkit teardown --to {self._context.plan.target}"
             )
-        else:
-            reporter.warn("the move has not finished, and the old cluster serves again")
+
+    def serve_after_boot(self) -> None:
+        """Release the writers once the API server and the database servers are up, or raise ``RestoreFailed``."""
+
+        def attempt() -> None:
+            try:
+                self._serve_again()
+            except DrkitError as error:
+                raise NotReady(error.message) from error
+
+        hint = f"check its nodes, then run again: drkit teardown --to {self._context.plan.target}"
+        wait_for("the old cluster", attempt, seconds=_START_SECONDS, interval=5.0, error=RestoreFailed, hint=hint)
+
+    def _serve_again(self) -> None:
+        with self._as_target() as call:
+            gatekeeper(call).change(self._opened)
+            allow_writes(discover_sources(start_discovery(self._site.config)))
+
+        self._context.reporter.warn("the move has not finished, and the old cluster serves again")
 
     def _opened(self, gate: Gate) -> Gate:
         is_own = gate.command == self._context.plan.resume_command

@@ -9,13 +9,14 @@
 So the outage grows with the databases and with the number of files, but not with the size of the volumes.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from drkit.cluster.nodes import inventory
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
-from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed
+from drkit.common.process import DeadlineExceeded
 from drkit.restore.cutover.fencing import Fence, FencedCluster, has_managed_balancer
 from drkit.restore.cutover.old_cluster import recorded_nodes
 from drkit.restore.rebuild import install_k3s
@@ -23,9 +24,11 @@ from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
 from drkit.steps.base import RestoreContext, Step, StepCall
+from drkit.steps.plan_contents import Role
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import FinalPoint
 from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import TargetMachines
 
 
 def plan_move(draft: PlanDraft) -> None:
@@ -124,14 +127,48 @@ class ShutDownOldCluster(Fence):
         off = {status.name for status in statuses if status.off}
 
         def disable(member: NodeView) -> None:
-            install_k3s.disable_k3s(
-                inventory.connect_machine(context.config.cluster, member), "server" if member.is_server else "agent"
-            )
+            install_k3s.disable_k3s(inventory.connect_machine(context.config.cluster, member), _role(member))
 
         # A later attempt must not depend on old machines that the user has switched off meanwhile.
-        old_nodes = inventory.merge_members(context.config.cluster.servers, recorded_nodes(context.topology))
-        running = [] if self.id in context.results else [node for node in old_nodes if node.name not in off]
+        running = [] if self.id in context.results else [node for node in _old_nodes(context) if node.name not in off]
         with process.thread_pool(max(len(running), 1), "disable") as pool:
             list(pool.map(disable, running))
 
         return FencedCluster(powered_off=tuple(status.name for status in statuses if status.exists and status.off))
+
+
+def revert_shutdown(context: RestoreContext) -> None:
+    """Stop the new cluster, and start k3s on the old machines. The machines that the move created are deleted already.
+
+    Raises:
+        DrkitError: an old machine cannot be started.
+    """
+    if not context.target.creates_machines:
+        _stop_new_machines(context)
+
+    infrastructure = context.shared(Infrastructure)
+    infrastructure.provider.power_on_old_machines(infrastructure.desired)
+
+    statuses = infrastructure.provider.old_machine_statuses(infrastructure.desired)
+    powered_on = {status.name for status in statuses if status.exists}
+    for node in _old_nodes(context):
+        if node.name not in powered_on:
+            install_k3s.enable_k3s(inventory.connect_machine(context.config.cluster, node), _role(node))
+
+
+def _stop_new_machines(context: RestoreContext) -> None:
+    machines = context.shared(TargetMachines)
+
+    for name, planned in machines.planned.items():
+        try:
+            install_k3s.disable_k3s(machines.node(name), planned.role)
+        except (NodeUnreachable, DeadlineExceeded) as error:  # its loss may be why the move has failed
+            context.reporter.warn(f"could not stop k3s on {name}: {error}; keep it off until you have reinstalled it")
+
+
+def _old_nodes(context: RestoreContext) -> Sequence[NodeView]:
+    return inventory.merge_members(context.config.cluster.servers, recorded_nodes(context.topology))
+
+
+def _role(node: NodeView) -> Role:
+    return "server" if node.is_server else "agent"

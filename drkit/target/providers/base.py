@@ -119,6 +119,10 @@ class Provider(Protocol):
         """
         ...
 
+    def power_on_old_machines(self, desired: DesiredResources) -> None:
+        """Power on the old machines that the provider has. Call ``destroy`` first, so that only one cluster runs."""
+        ...
+
     def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
         """Create or adopt each load balancer, and route it to the new machines."""
         ...

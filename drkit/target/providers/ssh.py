@@ -96,6 +96,9 @@ class SshProvider:
         """Report the status only. This provider cannot power machines off."""
         return self.old_machine_statuses(desired)
 
+    def power_on_old_machines(self, desired: DesiredResources) -> None:
+        """Do nothing: this provider has powered none off."""
+
     def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
         return ()
 

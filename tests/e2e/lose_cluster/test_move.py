@@ -24,6 +24,7 @@ WRITE = (
     f" do now=$(date +%s.%N); echo $now >>writes; touch file-$now; echo $now >>{LEDGER}; done"
 )
 MOVE = ("restore", "--to=new-cluster", "--confirm=k3s")
+GIVE_UP = ("teardown", "--to=new-cluster", "--confirm=k3s")
 
 
 @pytest.mark.parametrize("megabytes", variants((20, 1000), main=(20,)))
@@ -67,8 +68,24 @@ def test_old_cluster_serves_again_after_a_killed_move_is_given_up(owner: Site, n
     kill_at(owner, "update-volume shop/data", "--to=new-cluster")
     assert "Running" not in old.run("k3s kubectl get pods --selector=app=client")
 
-    assert "the old cluster serves again" in owner.run("teardown", "--to=new-cluster", expect=16).err
+    assert "the old cluster serves again" in owner.run(*GIVE_UP).err
     old.run(AWAIT_SHOP)
+
+
+@pytest.mark.hours
+def test_move_is_given_up_after_the_old_cluster_was_shut_down(owner: Site, network: HollowNetwork) -> None:
+    old, new = start_writing_shop(owner, network)
+
+    kill_at(owner, "open-gate", "--to=new-cluster")
+    acknowledged = old.run(f"cat {LEDGER}").split()
+
+    assert "the old cluster serves again" in owner.run(*GIVE_UP).err
+    assert new.run("systemctl is-enabled k3s || true") == "disabled\n"
+    until(lambda: len(old.run(f"cat {LEDGER}").split()) > len(acknowledged), seconds=120, every=0.5)
+
+    # The new cluster is outdated now.
+    owner.run(*MOVE, "--resume", expect=16)
+    assert old.run("systemctl is-enabled k3s") == "enabled\n"
 
 
 @pytest.mark.hours

@@ -39,6 +39,9 @@ def test_cluster_is_repaired_and_moved(world: World, probing: Probing) -> None:
         replace_control_plane(world, machine)
     assert not observed.two_primaries
 
+    with probing(world, "given-up-move"):
+        give_up_move(world, machine)
+
     # The new cluster counts its timelines from 1 again, which the ledger would take for a second primary.
     with probing(world, "move"):
         move(world, machine)
@@ -113,6 +116,26 @@ def replace_control_plane(world: World, machine: AdminMachine) -> None:
     delete_stopped_servers(world)
     await_instances(world, 2)
     assert world.database_status("currentPrimary") == primary
+    world.assert_nothing_is_lost()
+
+
+def give_up_move(world: World, machine: AdminMachine) -> None:
+    """Kill a move once it has powered off the old machines, and go back to those."""
+    old_names = {server.name for server in world.servers()}
+    world.write("before the move that is given up")
+
+    def is_shut_down() -> bool:
+        output = machine.read("~/move.log").decode()
+        assert "error: " not in output, output
+        return all(server.status == "off" for server in world.servers() if server.name in old_names)
+
+    machine.type("trap '' HUP; setsid drkit restore --to new-cluster --confirm k3s >move.log 2>&1 & echo $! >move.pid")
+    until(is_shut_down, _SECONDS, 0.5)
+    machine.type("kill -KILL $(cat move.pid)")
+
+    assert "the old cluster serves again" in machine.type("drkit teardown --to new-cluster", [CONFIRM])
+    assert {server.name for server in world.servers()} == old_names
+    await_instances(world, 2)
     world.assert_nothing_is_lost()
 
 

@@ -3,6 +3,7 @@
 ``drkit.restore.step_order`` decides when. No old server is ever deleted.
 
 - ``fence``, in the step of that name, removes them from the load balancer, cuts their power and detaches their volumes.
+- ``power_on`` starts them again, if the user gives up a move.
 - ``release_addresses`` and ``free_name`` act only with ``--replace``, while the network and the new servers are
   created. They hand an old server's Primary IPs and name to its replacement, and power it off if it still runs.
   In a repair, a k3s server also hands over its private address.
@@ -89,6 +90,13 @@ def fence(api: HetznerApi, desired: DesiredResources) -> None:
 
     servers.power_off(api, *old_servers)
     detach_volumes(api, desired)
+
+
+def power_on(api: HetznerApi, desired: DesiredResources) -> None:
+    """Power on the old Hetzner servers that are off."""
+    for server in _find_old_servers(api, desired).values():
+        if server.status == "off":
+            api.run_action(server.power_on)
 
 
 def detach_volumes(api: HetznerApi, desired: DesiredResources) -> None:

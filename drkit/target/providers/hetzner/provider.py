@@ -184,6 +184,10 @@ class HetznerProvider:
 
         return self.old_machine_statuses(desired)
 
+    def power_on_old_machines(self, desired: DesiredResources) -> None:
+        with parsing_responses():
+            old_servers.power_on(self._api, desired)
+
     def prepare_load_balancers(self, desired: DesiredResources) -> tuple[str, ...]:
         """Provide the load balancers that must exist before k3s starts, and return the addresses of the API's."""
         with parsing_responses():
