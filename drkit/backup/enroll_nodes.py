@@ -45,10 +45,11 @@ _LOGIN_SECONDS = 60.0
 _START_SECONDS = 120
 _MAX_OUTPUT_BYTES = 64 * 1024
 
-# Runs a command as a user, and prints the host keys.
+# Runs a command as a user, and prints the host keys: those in the usual place, and those that sshd is configured with.
 _SCRIPT = """set -e
 HOME=$(getent passwd "$1" | cut -d: -f6) setpriv --reuid="$1" --regid="$(id -g "$1")" --clear-groups sh -c "$2" >&2
-cat /etc/ssh/ssh_host_*_key.pub
+configured=$(/usr/sbin/sshd -T | sed -n '/^hostkey /{s///; s/$/.pub/; p}')
+cat /etc/ssh/ssh_host_*_key.pub $configured | sort -u
 """
 
 
@@ -118,7 +119,7 @@ def _enroll(api: KubeClient, cluster: ClusterConfig, machine: NodeView) -> None:
     # The node writes these lines, so it may choose the keys, but not the host that they are for.
     reported = host_keys.parse_host_keys("".join(f"node {line}\n" for line in output.splitlines()))
     if not reported:
-        raise SourceFailed("it has no host key in /etc/ssh")
+        raise SourceFailed("its host keys were not found")
 
     file = enrolled_known_hosts(cluster, machine)
     keys = {ssh_address(cluster, machine): [f"{key.kind} {key.key}" for key in reported]}

@@ -137,7 +137,8 @@ def test_data_in_no_backup_is_a_risk_until_it_is_backed_up_or_accepted(
     world.cluster.server.run("mkdir /mnt/app4/files/disk; mount -t tmpfs none /mnt/app4/files/disk")
 
     _, _, host = world.outside_server.partition("@")
-    url = f"postgresql+asyncpg://postgres:only-for-tests@{host}/postgres?schema=public&passfile=/etc/shadow"
+    address = world.create_outside_database("shop")
+    url = f"postgresql+asyncpg://postgres:only-for-tests@{host}/shop?schema=public&passfile=/etc/shadow"
     world.cluster.kubectl("set", "env", "--namespace=app4", "deployment/web", f"DATABASE_URL={url}")
     tell(play, "owner: backup")
 
@@ -148,14 +149,18 @@ def test_data_in_no_backup_is_a_risk_until_it_is_backed_up_or_accepted(
     for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.delenv(variable, raising=False)
 
-    for expected in (["added: database/app4-postgres, through a node"], []):
+    for expected in (["added: database/app4-shop, through a node"], []):
         steps = offer_outside_databases(world.owner.config, cast("Any", ScriptedDialog()))
         assert [step.message for step in steps] == expected
-    assert "passfile" not in world.owner.config.with_name("app4-postgres.dsn").read_text()
+    assert "passfile" not in world.owner.config.with_name("app4-shop.dsn").read_text()
 
-    assert "database/app4-postgres" in run(play, "backup")
+    assert "database/app4-shop" in run(play, "backup")
     run(play, "accept", f"risk/{inner_disk}")
     assert not [risk for risk in risks(play) if risk.startswith(("outside/", "source/"))]
+
+    world.observer.programs.run("psql", "--command=drop table notes", address)
+    run(play, "undo", "database/app4-shop")
+    world.observer.programs.run("psql", "--command=table notes", address)
 
 
 def test_largest_volumes_are_offered_for_skipping(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:

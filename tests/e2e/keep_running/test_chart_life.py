@@ -7,17 +7,23 @@ from __future__ import annotations
 
 import json
 import subprocess
+import tarfile
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
 from docker import DockerClient
+from docker.models.containers import Container
 
 from drkit.common.errors import NOT_SAFE
 from drkit_lab.image_build import concurrently
-from drkit_lab.packages import ensure_helm
+from drkit_lab.image_recipes import DEBIAN_SUITE
+from drkit_lab.k3s.standin import paths
+from drkit_lab.packages import ensure_debian_files, ensure_helm
+from drkit_lab.topology import docker_name
 from tests.support import ROOT
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
@@ -44,6 +50,64 @@ def test_life_in_the_cluster(world: World) -> None:
     machine = survive_a_disaster(world, machine)
     continue_after_the_restore(world, machine)
     uninstall(world, machine)
+
+
+@pytest.mark.hours
+def test_new_node_and_namespace_are_protected_with_no_command(world: World, tmp_path: Path) -> None:
+    machine = install_from_the_readme(world)
+    edit(machine, {("schedule", "backup"): this_minute(world)})
+    upgrade(machine)
+
+    node = join_new_node(world, "agent-9")
+    world.kubectl("create", "namespace", "blog")
+    world.deploy_application("blog", "posts", {"kubernetes.io/hostname": "agent-9"}, namespace="blog")
+    world.kubectl("-n", "blog", "rollout", "status", "deployment/blog", "--timeout=300s")
+    world.kubectl("-n", "blog", "exec", "deployment/blog", "--", "touch", "first-post")
+    use_busybox_as_helper(world, node, tmp_path)
+
+    make_due(world, "backup")
+    assert await_job(world, "backup") == "Complete", logs(world, "backup")
+    assert "volumes/blog/posts" in machine.type("drkit find first-post")
+
+
+def join_new_node(world: World, name: str) -> Container:
+    """Order a server like the first agent, and start k3s on it. Neither it nor drkit knows the other's SSH key."""
+    hetzner = world.hetzner()
+    model = next(server for server in world.servers() if server.name == "agent-1")
+    assert model.server_type
+    assert model.image
+
+    order = hetzner.servers.create(name, model.server_type, model.image, networks=[*hetzner.networks.get_all()])
+    for action in (order.action, *order.next_actions):
+        action.wait_until_finished()
+
+    first_agent = world.engine.containers.get(docker_name(world.lab["name"], "agent-1"))
+    settings = first_agent.exec_run(["grep", "-v", "^node-", str(paths.CONFIG)]).output
+    node = world.engine.containers.get(docker_name(world.lab["name"], name))
+    start = f"install -D -m 600 /dev/stdin {paths.CONFIG}; systemctl enable --now k3s-agent"
+    subprocess.run(["docker", "exec", "-i", str(node.name), "sh", "-ec", start], input=settings, check=True)
+
+    world.kubectl("wait", "--for=create", "--timeout=180s", f"node/{name}")
+    return node
+
+
+def use_busybox_as_helper(world: World, node: Container, directory: Path) -> None:
+    """Name BusyBox as the helper of the local storage, as k3s does. The stand-in's own helper has no programs."""
+    busybox = ensure_debian_files("busybox", ["busybox-static"], DEBIAN_SUITE) / "usr/bin/busybox"
+    with tarfile.open(directory / "busybox.tar", "w") as files:
+        for program in ("sleep", "chroot"):
+            files.add(busybox, f"bin/{program}")
+
+    image = f"docker.io/library/{node.name}-busybox:1"
+    script = f"""
+        docker import busybox.tar {image}
+        trap 'docker rmi {image}' EXIT
+        docker save {image} | docker exec -i {node.name} k3s ctr images import -"""
+    subprocess.run(["sh", "-ec", script], cwd=directory, check=True)
+
+    helper = json.dumps({"spec": {"containers": [{"name": "helper-pod", "image": image}]}})
+    patch = json.dumps({"data": {"helperPod.yaml": helper}})
+    world.kubectl("-n", "kube-system", "patch", "configmap/local-path-config", f"--patch={patch}")
 
 
 def survive_a_disaster(world: World, old_machine: AdminMachine) -> AdminMachine:

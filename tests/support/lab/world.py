@@ -165,11 +165,11 @@ class World:
         argv = ["docker", "exec", "-i", docker_name(self.lab["name"], name), "k3s", "kubectl", *words]
         return subprocess.check_output(argv, input=stdin, text=True)
 
-    def deploy_application(self, name: str, claim: str, nodes: Mapping[str, str]) -> None:
-        """Create a Deployment with a volume in the namespace ``wiki``, on the nodes with these labels."""
+    def deploy_application(self, name: str, claim: str, nodes: Mapping[str, str], namespace: str = "wiki") -> None:
+        """Create a Deployment with a volume, on the nodes with these labels."""
         image = self.kubectl("-n", "docfast", "get", "deployment/docfast", "-o", "jsonpath={..image}").split()[0]
         objects = Template(_APPLICATION).substitute(name=name, claim=claim, image=image, nodes=json.dumps(nodes))
-        self.kubectl("-n", "wiki", "create", "-f", "-", stdin=objects)
+        self.kubectl("-n", namespace, "create", "-f", "-", stdin=objects)
 
     def in_wiki(self, script: str) -> str:
         self.kubectl("-n", "wiki", "rollout", "status", "deployment/wiki", f"--timeout={_SECONDS}s")
