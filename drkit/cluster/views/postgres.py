@@ -13,6 +13,7 @@ from drkit.cluster.views.workloads import Toleration
 from drkit.common.values import Ref, Timestamp
 
 CLUSTER_LABEL = "cnpg.io/cluster"
+ROLE_LABEL = "cnpg.io/instanceRole"
 POOLER_LABEL = "cnpg.io/poolerName"
 HEALTHY_PHASE = "Cluster in healthy state"
 _SYNCHRONOUS = "spec.postgresql.synchronous"

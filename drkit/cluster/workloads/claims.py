@@ -14,7 +14,7 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
-from drkit.cluster.views.postgres import CLUSTER_LABEL
+from drkit.cluster.views.postgres import CLUSTER_LABEL, ROLE_LABEL
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 
@@ -265,7 +265,7 @@ def _postgres_cluster(claim: Object) -> str:
 
 
 def _is_of_primary(claim: Object) -> bool:
-    return bool(_postgres_cluster(claim)) and fields.labels(claim).get("cnpg.io/instanceRole") == "primary"
+    return bool(_postgres_cluster(claim)) and fields.labels(claim).get(ROLE_LABEL) == "primary"
 
 
 HETZNER_DRIVER = "csi.hetzner.cloud"

@@ -19,8 +19,9 @@ from drkit.cluster.k3s import DATA_DIRECTORY
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
 from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, PODS
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
-from drkit.cluster.views.postgres import CLUSTER_LABEL
+from drkit.cluster.views.postgres import CLUSTER_LABEL, ROLE_LABEL
 from drkit.cluster.workloads.claims import VOLUMES, local_path
 from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS
 from drkit.common.clock import SystemClock
@@ -45,6 +46,8 @@ from drkit.vault.site import Site
 _log = logging.getLogger(__name__)
 
 _COMMAND_SECONDS: Final = 120.0
+_END_SECONDS: Final = 600.0
+_BINDINGS: Final = [f"/apis/rbac.authorization.k8s.io/v1/{kind}" for kind in ("rolebindings", "clusterrolebindings")]
 _POD_SUFFIXES: Final = {
     "StatefulSet": r"-\d+",
     "Deployment": r"-[a-z0-9]{1,10}-[a-z0-9]{5}",
@@ -66,14 +69,33 @@ for volume in "$1" /var/lib/kubelet/pods/*/volumes/kubernetes.io~csi/"$2"/mount;
 done
 """
 
-# Ends all processes of the pods with the given UIDs, which have a cgroup each. systemd writes "-" as "_".
-_END_PODS_SCRIPT: Final = """
+# Prints the processes of the pods with the given UIDs, which have a cgroup each. systemd writes "-" as "_".
+_PROCESSES_FUNCTION: Final = """
 processes() {
     for uid; do
         find /sys/fs/cgroup -name cgroup.procs \\( -path "*pod$uid*" -o -path "*pod$(echo "$uid" | tr - _)*" \\) \\
             -exec cat {} + 2>/dev/null
     done
 }
+"""
+
+# Gives each PostgreSQL primary in these pods a fast shutdown. It sends all its WAL to the standbys before it exits.
+_STOP_PRIMARIES_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
+for pid in $(processes "$@"); do
+    data=/proc/$pid/cwd
+    [ -f "$data/postmaster.pid" ] && ! [ -e "$data/standby.signal" ] || continue
+    pid_in_pod=$(awk '$1 == "NSpid:" {{ print $NF }}' "/proc/$pid/status")
+    [ "$(head -n 1 "$data/postmaster.pid")" = "$pid_in_pod" ] || continue
+
+    kill -INT "$pid"
+    for second in $(seq 60); do
+        [ -f "$data/postmaster.pid" ] || break
+        sleep 1
+    done
+done
+"""
+
+_END_PODS_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
 processes "$@" | xargs -r kill -TERM 2>/dev/null
 for second in $(seq 60); do
     [ "$(processes "$@")" ] || exit 0
@@ -229,7 +251,7 @@ class KeepNewerState(Step):
         _keep_images(call, api, newer)
         _keep_volumes(call, api)
         _keep_primaries(call, api)
-        _end_unknown_pods(call, api)
+        _end_outdated_pods(call, api)
 
 
 def _keep_images(call: StepCall, api: KubeApi, containers: Sequence[StartedContainer]) -> None:
@@ -337,9 +359,20 @@ def _keep_primaries(call: StepCall, api: KubeApi) -> None:
         primary = max(timelines, key=timelines.__getitem__, default="")
 
         if primary and primary != fields.text(cluster, "status", "currentPrimary"):
+            _label_instances(api, ref, map(fields.name, own_claims), primary)
             status = {"currentPrimary": primary, "targetPrimary": primary}
             api.patch(f"{CLUSTERS.object_path(*ref)}/status", {"status": status})
             call.note(f"{primary} stays the primary of {ref}, which it has become since the backup")
+
+
+def _label_instances(api: KubeApi, cluster: Ref, instances: Iterable[str], primary: str) -> None:
+    """Point the Service ``-rw`` at the primary at once. A pooler would keep its connections to a standby for long."""
+    for instance in instances:
+        pod = PODS.object_path(cluster.namespace, instance)
+        role = "primary" if instance == primary else "replica"
+
+        if get_if_exists(api, pod):
+            api.patch(pod, {"metadata": {"labels": {ROLE_LABEL: role, "role": role}}})  # "role" is its earlier name
 
 
 def _find_primaries(call: StepCall, api: KubeApi, claims: Iterable[Object]) -> Iterator[tuple[str, int]]:
@@ -355,14 +388,50 @@ def _find_primaries(call: StepCall, api: KubeApi, claims: Iterable[Object]) -> I
                 yield fields.name(claim), int(timeline, 16)
 
 
-def _end_unknown_pods(call: StepCall, api: KubeApi) -> None:
-    """End the pods that the datastore does not have. A kubelet would start their predecessors beside them."""
-    known = {pod["metadata"]["uid"] for pod in list_if_served(api, PODS.path)}
+def _end_outdated_pods(call: StepCall, api: KubeApi) -> None:
+    """End the pods on the workers that must not go on beside the restored datastore.
 
+    - The datastore does not have the pod. A kubelet would start its predecessor beside it.
+    - The pod may watch the API, as an operator or an ingress controller does. It would keep the objects that it has
+      cached, and miss all changes until the datastore has passed the revision that it has seen. k3s does not raise the
+      revision in a restore (kubernetes/kubernetes#118501). The kubelet starts such a pod again.
+    """
+    pods = list(list_if_served(api, PODS.path))
+    accounts = _accounts_with_roles(api)
+    may_go_on = {pod["metadata"]["uid"] for pod in pods if accounts.isdisjoint(_identities(pod))}
+
+    outdated: list[tuple[Node, list[str]]] = []
     for worker in repair_of(call.context).workers:
         node = call.context.shared(TargetMachines).existing_node(worker)
         directories = install_k3s.run_script(node, _LIST_SCRIPT, "/var/lib/kubelet/pods")
 
         # A static pod has a hash in the place of a UID.
-        if unknown := sorted(set(re.findall(r"(?m)/([0-9a-f-]{36})$", directories)) - known):
-            install_k3s.run_script(node, _END_PODS_SCRIPT, *unknown, deadline=_COMMAND_SECONDS)
+        if uids := sorted(set(re.findall(r"(?m)/([0-9a-f-]{36})$", directories)) - may_go_on):
+            outdated.append((node, uids))
+
+    # The primaries go first. If an operator promotes a standby afterwards, that one has every row.
+    for script in (_STOP_PRIMARIES_SCRIPT, _END_PODS_SCRIPT):
+        for node, uids in outdated:
+            install_k3s.run_script(node, script, *uids, deadline=_END_SECONDS)
+
+
+def _accounts_with_roles(api: KubeApi) -> set[str]:
+    """Return the names of the users and groups that a binding gives a role."""
+    names = set()
+    for binding in (binding for path in _BINDINGS for binding in list_if_served(api, path)):
+        for subject in fields.items(binding, "subjects"):
+            if subject["kind"] == "ServiceAccount":
+                namespace = subject.get("namespace") or fields.namespace(binding)
+                names.add(f"system:serviceaccount:{namespace}:{subject['name']}")
+            else:
+                names.add(subject["name"])
+
+    return names
+
+
+def _identities(pod: Object) -> tuple[str, str]:
+    """Return the user of a pod's ServiceAccount, and the group of its namespace."""
+    namespace = fields.namespace(pod)
+    account = fields.text(pod, "spec", "serviceAccountName")
+
+    return f"system:serviceaccount:{namespace}:{account}", f"system:serviceaccounts:{namespace}"

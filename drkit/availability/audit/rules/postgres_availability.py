@@ -35,7 +35,7 @@ from drkit.availability.audit.rules.failure_timing import SLOW_GRACE_SECONDS
 from drkit.availability.audit.snapshot import REPLICATION, AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.cluster.views.pods import PodView
-from drkit.cluster.views.postgres import PostgresView
+from drkit.cluster.views.postgres import ROLE_LABEL, PostgresView
 from drkit.cluster.views.workloads import NAME_LABEL, DeploymentView, WorkloadView
 from drkit.common.values import Ref
 
@@ -53,7 +53,6 @@ _MAX_LAG_BYTES: Final = 16 * _MIB
 """One WAL segment."""
 
 _PGBOUNCER_PORT: Final = 6432
-_ROLE_LABEL: Final = "cnpg.io/instanceRole"
 _REPLICA: Final = "replica"
 
 _SUGGESTED_GRACE_SECONDS: Final = 20
@@ -103,7 +102,7 @@ def _check_instances_on_one_node(snapshot: AuditSnapshot) -> Iterator[AuditFindi
 
 
 def _is_replica(pod: PodView) -> bool:
-    return pod.labels.get(_ROLE_LABEL) == _REPLICA
+    return pod.labels.get(ROLE_LABEL) == _REPLICA
 
 
 def _recreate_replica_command(pod: PodView) -> str:
@@ -112,7 +111,7 @@ def _recreate_replica_command(pod: PodView) -> str:
     The operator then replaces it. The selector includes the role, so nothing is deleted if the replica has been
     promoted in the meantime.
     """
-    selector = f"cnpg.io/instanceName={pod.name},{_ROLE_LABEL}={_REPLICA}"
+    selector = f"cnpg.io/instanceName={pod.name},{ROLE_LABEL}={_REPLICA}"
     options = ("--namespace", pod.namespace, "--selector", selector, "--wait=false")
     return shell_command("kubectl", "delete", "persistentvolumeclaims,pods", *options)
 
