@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any
 import pytest
 
 from drkit.backup.copies.run import CopyRequest, copy_backups
-from drkit.common.clock import SystemClock, format_timestamp
+from drkit.common.clock import SystemClock
 from drkit.common.progress import PlainReporter
 from drkit.config.loader import update_config
 from drkit.vault.copies.index import CopiedArchive
@@ -27,7 +26,7 @@ from tests.support.runbooks import guide, pages
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
 from tests.support.volume_site import volume_site
-from tests.support.waiting import until
+from tests.support.waiting import next_second
 
 __all__ = ["seaweedfs"]
 
@@ -35,13 +34,6 @@ __all__ = ["seaweedfs"]
 def all_rows(site: Site, database: str) -> list[Any]:
     with site.connect(database) as connection:
         return [connection.execute(f"select * from {name} order by id").fetchall() for name in ("customer", "purchase")]
-
-
-def next_second() -> str:
-    """Wait for the next whole second, and return it. S3's times have no fractions."""
-    second = int(time.time()) + 1
-    until(lambda: time.time() >= second)
-    return format_timestamp(datetime.fromtimestamp(second, UTC))
 
 
 @pytest.mark.slow

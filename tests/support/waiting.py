@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime
+
+from drkit.common.clock import format_timestamp
 
 _SECONDS = 60.0
 _MAX_CPU_SHARE = 0.05
@@ -26,6 +29,13 @@ def until(condition: Callable[[], object], seconds: float = _SECONDS, every: flo
 
         assert time.monotonic() < started + seconds, f"the condition was not met within {seconds:.0f} s"
         pause_after_polling(cpu_before, every)
+
+
+def next_second() -> str:
+    """Wait for the next whole second, and return it as a timestamp. S3's times and drkit's ids have no fractions."""
+    second = int(time.time()) + 1
+    until(lambda: time.time() >= second)
+    return format_timestamp(datetime.fromtimestamp(second, UTC))
 
 
 def pause_after_polling(cpu_before: float, seconds: float) -> None:

@@ -41,7 +41,7 @@ from tests.support.tcp_proxy import cutting_proxy
 from tests.support.toy_kind import Notes, NoteSource
 from tests.support.vault import borg_segments
 from tests.support.volume_site import SOURCE, create_unusual_files, snapshot, volume_site
-from tests.support.waiting import until
+from tests.support.waiting import next_second, until
 
 __all__ = ["garage", "seaweedfs", "shop"]
 
@@ -486,6 +486,7 @@ def test_a_gap_in_the_vaults_wal_names_the_copy_before_any_loss(shop: Shop, buck
     archive = replace(shop.archive, vaults=open_site(site.config).vaults)
     for note in "abc":
         shop.write(note, switch=True)
+        next_second()  # within a second, ids have a random order, and the copy could look newer than the vault
         back_up_stream(archive, shop.stream)
     create_recovery_key(site)
     site.run("copy")
