@@ -62,6 +62,17 @@ class FoundFile:
             self._chunker.open_content = None
         return status
 
+    def store_unchanged(self) -> str | None:
+        """Store the file as Borg would, and return its status letter."""
+        status: str | None = self._process_file(**self._arguments)
+        return status
+
+    def store_instead(self, handle: int) -> str | None:
+        """Store another open file under this path, with its own metadata, and return Borg's status letter."""
+        other = {"name": f"/proc/self/fd/{handle}", "flags": os.O_RDONLY, "st": os.fstat(handle)}
+        status: str | None = self._process_file(**{**self._arguments, **other})
+        return status
+
     def store_neighbor(self, suffix: str) -> bool:
         """Store the regular file whose name has this suffix in addition, and return whether it exists."""
         try:

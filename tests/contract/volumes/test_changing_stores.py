@@ -83,6 +83,26 @@ def test_growing_log_and_new_files_are_read_once_but_a_growing_store_is_noticed(
 
 
 @pytest.mark.slow
+def test_replaced_reference_finds_its_data(site: VolumeSite) -> None:
+    names = [str(number) for number in range(8)]  # Borg reads some references after their data, whatever its order
+    setup = f"stores = {names}; [os.makedirs(f'{{store}}/{{part}}') for store in stores for part in ('data', 'refs')]"
+    commit = (
+        "for store in stores:"
+        " open(f'{store}/data/{rounds}', 'w').close(); print(rounds, file=open(f'{store}/refs/new', 'w'));"
+        " os.rename(f'{store}/refs/new', f'{store}/refs/head')"
+    )
+
+    with writing(site.root, setup, commit, rate=100):
+        until((site.root / names[-1] / "refs/head").exists)
+        site.back_up()
+
+    restored = site.extract()
+    for name in names:
+        head = (restored / name / "refs/head").read_text().strip()
+        assert (restored / name / "data" / head).exists()
+
+
+@pytest.mark.slow
 def test_rewritten_store_is_a_risk_until_it_is_stopped_accepted_or_dumped(site: VolumeSite) -> None:
     with writing(site.root, OPEN_STORE, REWRITE) as application, running_pod(site, application["pid"]):
         details = site.back_up().details

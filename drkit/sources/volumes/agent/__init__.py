@@ -8,7 +8,7 @@ an archive by its id, nor compare files with an archive without downloading it.
 ``protocol.py`` describes the conversation with drkit, and ``entry_point.py`` runs one of these tasks:
 
 - ``create.py`` backs up a volume. ``sqlite_backup.py`` gives it consistent copies of SQLite databases, and
-  ``changes.py`` judges what has happened to the other files meanwhile.
+  ``replaced_files.py`` the earlier state of a file that is replaced. ``changes.py`` judges what has happened meanwhile.
 - ``extract.py`` fills an empty volume, or a directory on drkit's machine.
 - ``merge.py`` restores into a volume that has files, through ``staging.py``.
 - ``read.py`` lists and verifies archives, and ``export_repository.py`` packs one for a locked copy.

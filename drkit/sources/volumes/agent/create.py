@@ -14,7 +14,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from os.path import dirname
 from pathlib import Path
@@ -23,11 +23,12 @@ from typing import NamedTuple, TypedDict
 from drkit.sources.volumes.agent.changes import Changes, find_changes
 from drkit.sources.volumes.agent.controller import STOPPED, begin_stopping
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, Total, format_names
+from drkit.sources.volumes.agent.replaced_files import EarlierFile, open_recent_files
 from drkit.sources.volumes.agent.repository import VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, TIMESTAMP_NANOSECONDS, Listing, Walk, is_below, status_of
 from drkit.sources.volumes.agent.sqlite_backup import SqliteBackup, logs_of
 from drkit.sources.volumes.agent.sqlite_files import find_closed, find_databases
-from drkit.vault.borg_internals.creating import BorgCreate
+from drkit.vault.borg_internals.creating import BorgCreate, FoundFile
 
 _MAX_DATABASES = 1000
 """The descriptor names each copy. Further databases are treated like any other file."""
@@ -108,8 +109,9 @@ def back_up(
 
         databases = find_databases(before, exclude, Path(cache))
         sqlite = SqliteBackup(databases[:_MAX_DATABASES], Path(cache), controller)
-        with sqlite.snapshots_first():
-            created = _create_archive(repository, archive, _borg_options(before, exclude, compression), sqlite)
+        options = _borg_options(before, exclude, compression)
+        with sqlite.snapshots_first(), open_recent_files(before, except_for=sqlite.paths) as recent:
+            created = _create_archive(repository, archive, options, sqlite, recent)
 
         after = Listing(Walk(controller, exclude), since=started)
         all_changes = find_changes(before, after)
@@ -185,7 +187,11 @@ def _checkpoint_seconds(listing: Listing) -> int:
 
 
 def _create_archive(
-    repository: VolumeRepository, name: str, options: Sequence[str], sqlite: SqliteBackup
+    repository: VolumeRepository,
+    name: str,
+    options: Sequence[str],
+    sqlite: SqliteBackup,
+    recent: Mapping[str, EarlierFile],
 ) -> _NewArchive:
     errors: dict[str, str] = {}
     changed = set()
@@ -199,11 +205,14 @@ def _create_archive(
             _, _, reason = str(sys.stderr).rpartition(f"{path}: ")
             errors[path] = reason.strip()[:_MAX_REASON_CHARACTERS]
 
+    def store_special(file: FoundFile) -> str | None:
+        return recent[file.path].store(file) if file.path in recent else sqlite.store(file)
+
     borg = BorgCreate(
         on_file=note_file,
         on_stop=begin_stopping,
-        special_paths=sqlite.paths,
-        store_special=sqlite.store,
+        special_paths={*sqlite.paths, *recent},
+        store_special=store_special,
     )
     repository.controller.done_bytes = borg.processed_bytes
     repository.provide_passphrase()

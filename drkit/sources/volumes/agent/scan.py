@@ -23,6 +23,8 @@ NEVER_BACKED_UP = ("lost+found", STAGING)
 """Names in the volume's root. Even a new ext4 file system has ``lost+found``."""
 TIMESTAMP_NANOSECONDS = 2 * 10**9
 """The coarsest resolution of a file system's times. A second change within it may leave the times as they are."""
+IN_USE_NANOSECONDS = 600 * 10**9
+"""A file that was written within this time is likely to be written again during the backup."""
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _MAX_RESTORABLE_BYTES = 4000

@@ -17,13 +17,12 @@ from posixpath import basename, dirname
 from typing import NamedTuple
 
 from drkit.sources.volumes.agent.controller import Controller
-from drkit.sources.volumes.agent.scan import open_regular, read_head, status_of
+from drkit.sources.volumes.agent.scan import IN_USE_NANOSECONDS, open_regular, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import LOG_SUFFIXES
 from drkit.sources.volumes.agent.sqlite_snapshot import LiveDatabase, NoCopy, has_hot_journal
 from drkit.vault.borg_internals.creating import FoundFile
 
 _EXCLUDED_STATUS = "x"
-_IN_USE_NANOSECONDS = 600 * 10**9
 _MAX_EARLY_SNAPSHOTS = 100
 """Each one keeps a file open."""
 
@@ -136,7 +135,7 @@ class SqliteBackup:
 def _is_in_use(database: str) -> bool:
     """Return whether a database or one of its logs was written in the last minutes."""
     statuses = filter(None, map(status_of, [database, *logs_of([database])]))
-    return any(time.time_ns() - status.st_ctime_ns < _IN_USE_NANOSECONDS for status in statuses)
+    return any(time.time_ns() - status.st_ctime_ns < IN_USE_NANOSECONDS for status in statuses)
 
 
 def logs_of(databases: Sequence[str]) -> set[str]:
