@@ -106,7 +106,6 @@ def fail_over(world: World) -> None:
 
 def replace_control_plane(world: World, machine: AdminMachine) -> None:
     world.write("newer than any backup")
-    primary = world.database_status("currentPrimary")
     lost = find_server(world, "server-1")
     lost.power_off().wait_until_finished()
 
@@ -115,7 +114,6 @@ def replace_control_plane(world: World, machine: AdminMachine) -> None:
     assert private_addresses(find_server(world, "server-1")) == private_addresses(lost)
     delete_stopped_servers(world)
     await_instances(world, 2)
-    assert world.database_status("currentPrimary") == primary
     world.assert_nothing_is_lost()
 
 

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import psycopg
-from hcloud.load_balancers import LoadBalancerService
+from hcloud.load_balancers import LoadBalancerHealthCheck, LoadBalancerService
 
 from drkit.availability.drill.judge.entries import GroupedEntries, group_entries
 from drkit.availability.drill.judge.outages import OutageCriteria, find_outages
@@ -77,7 +77,8 @@ def create_ledger(world: World) -> None:
 
     world.kubectl("-n", "postgres", "create", "-f", "-", stdin="\n".join(map(json.dumps, _PUBLIC_POOLER)))
     (balancer,) = world.hetzner().load_balancers.get_all()
-    service = LoadBalancerService(protocol="tcp", listen_port=5432, destination_port=_NODE_PORT)
+    check = LoadBalancerHealthCheck(protocol="tcp", port=_NODE_PORT, interval=3, timeout=2, retries=1)
+    service = LoadBalancerService(protocol="tcp", listen_port=5432, destination_port=_NODE_PORT, health_check=check)
     balancer.add_service(service).wait_until_finished()
 
     until(lambda: _has_created_table(world), _SECONDS, 1)
