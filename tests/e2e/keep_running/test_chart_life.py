@@ -82,7 +82,7 @@ def join_new_node(world: World, name: str) -> Container:
         action.wait_until_finished()
 
     first_agent = world.engine.containers.get(docker_name(world.lab["name"], "agent-1"))
-    settings = first_agent.exec_run(["grep", "-v", "^node-", str(paths.CONFIG)]).output
+    settings = subprocess.check_output(["docker", "exec", str(first_agent.name), "grep", "-v", "^node-", paths.CONFIG])
     node = world.engine.containers.get(docker_name(world.lab["name"], name))
     start = f"install -D -m 600 /dev/stdin {paths.CONFIG}; systemctl enable --now k3s-agent"
     subprocess.run(["docker", "exec", "-i", str(node.name), "sh", "-ec", start], input=settings, check=True)
