@@ -101,7 +101,8 @@ def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site,
 
 
 @pytest.mark.hours
-def test_one_of_three_servers_and_then_the_quorum(owner: Site, network: HollowNetwork) -> None:
+def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
+    """Without the kills, both repairs run in the lab: see ``test_repair_and_move.py``."""
     first, second, third = (network.boot(name) for name in ("first", "second", "third"))
     first.start_k3s(FIRST_SERVER)
     for server in (second, third):
@@ -116,13 +117,20 @@ def test_one_of_three_servers_and_then_the_quorum(owner: Site, network: HollowNe
     second.run("k3s kubectl create configmap one")
     first.lose()
     await_not_ready(second, first)
+
+    for step in ("fence", "files spare", "remove-nodes", "join spare", "labels"):
+        kill_at(owner, step)
     repair(owner)
+
     assert second.objects("nodes --selector=node-role.kubernetes.io/etcd").keys() == {"second", "third", "spare"}
 
     second.run("k3s kubectl create configmap two")
     third.run("k3s kubectl get configmap two")
     second.lose()
     spare.lose()
+
+    for step in ("fence", "reset-etcd", "remove-nodes", "restart"):
+        kill_at(owner, step, "--old-is-dead")
     repair(owner, "--old-is-dead")
 
     assert third.objects("nodes").keys() == {"third"}
