@@ -83,12 +83,13 @@ def test_growing_log_and_new_files_are_read_once_but_a_growing_store_is_noticed(
 
 
 @pytest.mark.slow
-def test_replaced_reference_finds_its_data(site: VolumeSite) -> None:
+def test_replaced_reference_and_its_log_find_their_data(site: VolumeSite) -> None:
     names = [str(number) for number in range(8)]  # Borg reads some references after their data, whatever its order
     setup = f"stores = {names}; [os.makedirs(f'{{store}}/{{part}}') for store in stores for part in ('data', 'refs')]"
     commit = (
         "for store in stores:"
         " open(f'{store}/data/{rounds}', 'w').close(); print(rounds, file=open(f'{store}/refs/new', 'w'));"
+        " print(rounds, file=open(f'{store}/refs/log', 'a'));"
         " os.rename(f'{store}/refs/new', f'{store}/refs/head')"
     )
 
@@ -98,8 +99,9 @@ def test_replaced_reference_finds_its_data(site: VolumeSite) -> None:
 
     restored = site.extract()
     for name in names:
-        head = (restored / name / "refs/head").read_text().strip()
-        assert (restored / name / "data" / head).exists()
+        data = {file.name for file in (restored / name / "data").iterdir()}
+        assert (restored / name / "refs/head").read_text().strip() in data
+        assert set() < set((restored / name / "refs/log").read_text().split()) <= data
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from os.path import dirname
 from pathlib import Path
@@ -23,7 +23,7 @@ from typing import NamedTuple, TypedDict
 from drkit.sources.volumes.agent.changes import Changes, find_changes
 from drkit.sources.volumes.agent.controller import STOPPED, begin_stopping
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, Total, format_names
-from drkit.sources.volumes.agent.replaced_files import EarlierFile, open_recent_files
+from drkit.sources.volumes.agent.replaced_files import EarlierFiles, open_recent_files
 from drkit.sources.volumes.agent.repository import VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, TIMESTAMP_NANOSECONDS, Listing, Walk, is_below, status_of
 from drkit.sources.volumes.agent.sqlite_backup import SqliteBackup, logs_of
@@ -110,7 +110,7 @@ def back_up(
         databases = find_databases(before, exclude, Path(cache))
         sqlite = SqliteBackup(databases[:_MAX_DATABASES], Path(cache), controller)
         options = _borg_options(before, exclude, compression)
-        with sqlite.snapshots_first(), open_recent_files(before, except_for=sqlite.paths) as recent:
+        with sqlite.snapshots_first(), open_recent_files(before, Path(cache), except_for=sqlite.paths) as recent:
             created = _create_archive(repository, archive, options, sqlite, recent)
 
         after = Listing(Walk(controller, exclude), since=started)
@@ -191,7 +191,7 @@ def _create_archive(
     name: str,
     options: Sequence[str],
     sqlite: SqliteBackup,
-    recent: Mapping[str, EarlierFile],
+    recent: EarlierFiles,
 ) -> _NewArchive:
     errors: dict[str, str] = {}
     changed = set()
@@ -206,12 +206,12 @@ def _create_archive(
             errors[path] = reason.strip()[:_MAX_REASON_CHARACTERS]
 
     def store_special(file: FoundFile) -> str | None:
-        return recent[file.path].store(file) if file.path in recent else sqlite.store(file)
+        return recent.store(file) if file.path in recent.paths else sqlite.store(file)
 
     borg = BorgCreate(
         on_file=note_file,
         on_stop=begin_stopping,
-        special_paths={*sqlite.paths, *recent},
+        special_paths={*sqlite.paths, *recent.paths},
         store_special=store_special,
     )
     repository.controller.done_bytes = borg.processed_bytes
