@@ -6,7 +6,9 @@ import atexit
 import threading
 from contextlib import ExitStack
 
-from drkit.cluster.nodes.inventory import connect_node, is_port_open
+from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.nodes.inventory import cluster_machines, connect_machine, is_port_open
 from drkit.common.errors import NodeUnreachable
 from drkit.config.sections import ClusterConfig
 
@@ -30,9 +32,8 @@ def open_tunnel(cluster: ClusterConfig, host: str, port: int) -> _Address:
                 return local_end
             stack.close()
 
-        failure = NodeUnreachable("cluster.servers is empty", "drkit init --kubeconfig FILE")
-        for server in cluster.servers:
-            node = connect_node(server.name, server.address or server.name, cluster.ssh)
+        failure = NodeUnreachable("found no k3s server", "list one in cluster.servers")
+        for node in _connect_servers(cluster):
             stack = ExitStack()
             try:
                 local_end = stack.enter_context(node.forward(host, port, private=True))
@@ -44,3 +45,9 @@ def open_tunnel(cluster: ClusterConfig, host: str, port: int) -> _Address:
                 return local_end
 
         raise failure
+
+
+def _connect_servers(cluster: ClusterConfig) -> list[Node]:
+    """Return the k3s servers. The API is asked only if none is configured."""
+    api = None if cluster.servers else connect_cluster(cluster)
+    return [connect_machine(cluster, machine) for machine in cluster_machines(cluster, api) if machine.is_server]

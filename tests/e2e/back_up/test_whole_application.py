@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from drkit.common.progress import PlainReporter, Reporter
-from drkit.config.loader import load_config
+from drkit.config.loader import load_config, update_config
 from drkit.setup.offer_outside_databases import offer_outside_databases
 from drkit.setup.offer_skipping import offer_skipping
 from tests.histories.play import Play, new_play
@@ -158,6 +158,8 @@ def test_data_in_no_backup_is_a_risk_until_it_is_backed_up_or_accepted(
     run(play, "accept", f"risk/{inner_disk}")
     assert not [risk for risk in risks(play) if risk.startswith(("outside/", "source/"))]
 
+    # Without a list of k3s servers, the tunnel finds one through the API.
+    update_config(world.owner.config, {("cluster", "servers"): []})
     world.observer.programs.run("psql", "--command=drop table notes", address)
     run(play, "undo", "database/app4-shop")
     world.observer.programs.run("psql", "--command=table notes", address)

@@ -71,6 +71,9 @@ class Cluster:
         self._add_retaining_class()
         self._wait_for_node(SERVER)
 
+        # k3s labels its node some time after it has registered.
+        until(lambda: self.server.objects("nodes --selector=node-role.kubernetes.io/control-plane"), _SETTLE_SECONDS)
+
     def add_worker(self) -> None:
         settings = {"server": f"https://{self.server.address}:6443", "token": _TOKEN}
         self._boot(WORKER).start_k3s(settings, "k3s-agent")
