@@ -24,6 +24,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import enrolled_known_hosts, ssh_address
 from drkit.cluster.nodes.owner_keys import authorize_command, is_personal
 from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import PodView
 from drkit.common import process, safe_yaml, stall_timer
 from drkit.common.errors import DrkitError, NodeUnreachable, SourceFailed
 from drkit.common.progress import Reporter
@@ -133,9 +134,14 @@ def _helper_pod(api: KubeClient, machine: NodeView) -> Iterator[str]:
     name = fields.name(pod)
 
     def require_running() -> None:
-        pods = list_items(api, f"{_PODS}?fieldSelector=metadata.name%3D{name}")
-        if not any(fields.text(pod, "status", "phase") == "Running" for pod in pods):
-            raise NotReady("it does not run yet")
+        listed = list_items(api, f"{_PODS}?fieldSelector=metadata.name%3D{name}")
+        current = PodView.of(listed[0] if listed else pod)
+
+        if current.has_ended:
+            raise SourceFailed(f"the pod {_NAMESPACE}/{name} did not start; the events of that namespace say why")
+        if current.phase != "Running":
+            reasons = (container.waiting_for for container in current.containers)
+            raise NotReady(next(filter(None, reasons), "it does not run yet"))
 
     try:
         api.create(_PODS, pod)
@@ -162,7 +168,8 @@ def _build_pod(machine: NodeView, image: str) -> Object:
         "image": image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["sleep", str(2 * _START_SECONDS)],
-        "securityContext": {"privileged": True, "runAsUser": 0},  # SELinux keeps other pods out of ~/.ssh
+        # SELinux keeps containers of another type out of ~/.ssh; see container_selinux(8).
+        "securityContext": {"runAsUser": 0, "seLinuxOptions": {"type": "spc_t"}},
         "volumeMounts": [{"name": "host", "mountPath": "/host"}],
     }
     owner = {"apiVersion": "v1", "kind": "Node", "name": machine.name, "uid": machine.uid, "controller": True}

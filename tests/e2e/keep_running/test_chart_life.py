@@ -6,6 +6,7 @@ The owner's machine has no service. It only types commands, and is lost together
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import tarfile
 import time
@@ -94,9 +95,12 @@ def join_new_node(world: World, name: str) -> Container:
 def use_busybox_as_helper(world: World, node: Container, directory: Path) -> None:
     """Name BusyBox as the helper of the local storage, as k3s does. The stand-in's own helper has no programs."""
     busybox = ensure_debian_files("busybox", ["busybox-static"], DEBIAN_SUITE) / "usr/bin/busybox"
+    programs = directory / "bin"
+    programs.mkdir()
+    subprocess.run([shutil.copy(busybox, programs), "--install", programs], capture_output=True, check=True)
+
     with tarfile.open(directory / "busybox.tar", "w") as files:
-        for program in ("sleep", "chroot"):
-            files.add(busybox, f"bin/{program}")
+        files.add(programs, "bin")
 
     image = f"docker.io/library/{node.name}-busybox:1"
     script = f"""
