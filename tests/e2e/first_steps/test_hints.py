@@ -143,7 +143,10 @@ def test_hints_of_the_status_lead_to_safe(blank: Site) -> None:
         }
         followed = []
         while (status := blank.run("status", expect=None)).status != 0:
-            command = re.findall(r"(?m)^  ! .*\n +(.*)", status.out)[0]
+            hint = re.findall(r"(?m)^  ! .*\n +(.*)", status.out)[0]
+
+            # This owner is no superuser, and cannot become one.
+            _, _, command = hint.rpartition("once that is fixed; or do without: ")
             assert command not in followed, f"this did not help: {command}\n{status.out}"
             followed.append(command)
 
