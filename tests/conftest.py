@@ -110,6 +110,20 @@ def _hetzner_openapi() -> Iterator[None]:
     assert not violations, "\n".join(violations)
 
 
+@pytest.fixture
+def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Empty the directory of a test that has passed. It may be in memory, which a long run would fill.
+
+    pytest's ``tmp_path_retention_policy`` gives the same path to the next test, but drkit remembers its vaults by path.
+    """
+    earlier_failures = request.session.testsfailed
+    yield tmp_path
+
+    if request.session.testsfailed == earlier_failures:
+        shutil.rmtree(tmp_path, ignore_errors=True)
+        tmp_path.mkdir(exist_ok=True)
+
+
 @pytest.fixture(scope="session")
 def lab_directory() -> Iterator[Path]:
     """Yield a directory that unprivileged servers can enter, unlike pytest's temporary directories."""
