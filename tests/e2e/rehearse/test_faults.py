@@ -57,7 +57,7 @@ def drill_without_touching_production(machine: AdminMachine, calls: OutsideCalls
 def find_planted_faults(world: World, machine: AdminMachine, calls: OutsideCalls) -> None:
     plant_faults(world)
     machine.type("drkit backup\ndrkit restore --to new-cluster --plan")
-    assert "k3s: SAFE" in machine.type("drkit status")
+    assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in machine.type("drkit status"), "the applications are new"
 
     add_own_checks(machine)
     with calls.production_untouched():
