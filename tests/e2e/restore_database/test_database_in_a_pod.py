@@ -184,7 +184,7 @@ def deletions(result: Any) -> list[str]:
 
 def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
-    argv = [sys.executable, "-c", KILLED_DRKIT, f"drkit.sources.{function}", *UNDO]
+    argv = [sys.executable, "-c", KILLED_DRKIT, f"drkit.{function}", *UNDO]
     result = subprocess.run(argv, env=env, input=json.dumps(pod.env), capture_output=True, text=True, check=False)
     assert result.returncode == -signal.SIGKILL, result.stderr
     cluster.api.patch(LEASE, {"spec": {"leaseDurationSeconds": 1}})  # the next undo would wait for a minute
@@ -384,11 +384,11 @@ def test_init_undo_and_a_killed_undo(
     drkit(*shlex.split(revert)[1:], "--confirm", "k3s")
     assert read() == "oops"
 
-    verification = "postgres.restore.load_and_verify.verify_database"
-    kill_undo(cluster, pod, verification if image == "postgres" else "commands.dump_step._judge_load")
+    verification = "sources.postgres.restore.load_and_verify.verify_database"
+    kill_undo(cluster, pod, verification if image == "postgres" else "sources.commands.dump_step._judge_load")
     until(lambda: not list(pod.scratch.glob("drkit.*")))
     assert (read(), can_client_start(cluster)) == ("oops", False)
-    kill_undo(cluster, pod, "objects.gate.live_steps.ReleaseDataUsers.run")
+    kill_undo(cluster, pod, "restore.undo.gate_steps.ReleaseDataUsers.run")
     output = drkit(*UNDO).output
     assert read() == "good"
     until(lambda: can_client_start(cluster))
