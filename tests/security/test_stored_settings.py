@@ -85,6 +85,16 @@ def test_database_with_hostile_settings_comes_back(server: CaseServer, route: st
         assert list(map(tuple, session.execute("table public.item"))) == [(1,)]
 
 
+@both_routes
+def test_timeouts_that_allow_the_login_are_overridden_too(server: CaseServer, route: str) -> None:
+    timeouts = ("statement_timeout", "lock_timeout", "idle_session_timeout", "transaction_timeout")
+    server.sql(";".join(f"alter database {NAME} set {name} = '10min'" for name in timeouts))
+
+    with closing(server.access(route).connect()) as session:
+        for name in timeouts:
+            assert list(map(tuple, session.execute(f"select current_setting('{name}')"))) == [("0",)], name
+
+
 def test_wal_is_archived_verified_and_recovered_despite_hostile_settings(shop: Shop) -> None:
     back_up_stream(shop.archive, shop.stream)
     shop.write("after the base backup")

@@ -67,7 +67,7 @@ Other users keep the role: they may depend on it for their privileges, and an ad
 _READ_COMMITTED = "set transaction isolation level read committed;"
 """With a stored default of SERIALIZABLE, a query can wait for other sessions, and fails on a standby."""
 _APPLY_SAFE_SETTINGS = (
-    f"{_READ_COMMITTED} set local statement_timeout = 0;"
+    f"{_READ_COMMITTED} set statement_timeout = 0;"
     + "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items())
     + f"{OVERRIDE_STORED_SETTINGS};"
     + UNDO_DATABASE_ROLE
