@@ -156,10 +156,10 @@ class ContainerBackend:
 
     def remove(self, server_id: int) -> None:
         with _translate_docker_errors():
-            if server_id not in self._container_names:
+            container = self._find_container(server_id)
+            if container is None:
                 return
 
-            container = self._container(server_id)
             self._reserved_addresses.discard(running.container_address(container, self._lab))
 
             # Docker removes only anonymous volumes together with their container.
@@ -168,7 +168,7 @@ class ContainerBackend:
             for name in volumes:
                 self._engine.volumes.get(name).remove(force=True)
 
-            del self._container_names[server_id]
+            self._container_names.pop(server_id, None)
 
     def configure_balancer(
         self, balancer_id: int, address: str, services: Sequence[HaproxyService], targets: Mapping[int, str]
@@ -215,6 +215,14 @@ class ContainerBackend:
 
     def _container(self, resource_id: int) -> Container:
         return self._engine.containers.get(self._container_names[resource_id])
+
+    def _find_container(self, server_id: int) -> Container | None:
+        """Also find what a failed creation has left. The next server of that name would adopt it, with its host key."""
+        if server_id in self._container_names:
+            return self._container(server_id)
+
+        label = f"{RESOURCE_ID_LABEL}={self._labels(server_id)[RESOURCE_ID_LABEL]}"
+        return next(iter(self._engine.containers.list(all=True, filters={"label": label})), None)
 
     def _labels(self, resource_id: int) -> dict[str, str]:
         return {RESOURCE_ID_LABEL: f"{self._lab.spec.name}/{self._backend_id}/{resource_id}"}
