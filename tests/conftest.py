@@ -61,18 +61,22 @@ def _default_output(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start long files first. The shared lab runs until the end, so it comes after the tests with their own labs."""
+    """Start new files first, and then long ones.
+
+    The shared lab runs until the end, so it comes after the tests with their own labs.
+    """
     seconds = Counter[str]()
     for (file, _stage), duration in read_durations().items():
         seconds[file] += duration
 
-    def start_order(item: pytest.Item) -> int:
-        if item.get_closest_marker("docker") is not None:
-            # A contract suite requests the fixture at run time, for its parameter "lab".
-            return "lab" in getattr(item, "fixturenames", ()) or "[lab" in item.name
+    def start_order(item: pytest.Item) -> tuple[bool, bool, int]:
+        # A contract suite requests the fixture at run time, for its parameter "lab".
+        uses_shared_lab = "lab" in getattr(item, "fixturenames", ()) or "[lab" in item.name
+        if uses_shared_lab:
+            return True, False, 0
 
         file, _, _ = item.nodeid.partition("::")
-        return -seconds[file]
+        return False, file in seconds, -seconds[file]
 
     items.sort(key=start_order)
 
