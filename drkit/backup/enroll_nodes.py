@@ -140,8 +140,7 @@ def _helper_pod(api: KubeClient, machine: NodeView) -> Iterator[str]:
         if current.has_ended:
             raise SourceFailed(f"the pod {_NAMESPACE}/{name} did not start; the events of that namespace say why")
         if current.phase != "Running":
-            reasons = (container.waiting_for for container in current.containers)
-            raise NotReady(next(filter(None, reasons), "it does not run yet"))
+            raise NotReady(current.state)
 
     try:
         api.create(_PODS, pod)

@@ -103,9 +103,8 @@ def _format_discovery(discovery: DiscoveredCluster) -> Iterator[str]:
         yield f"kubeconfig: {discovery.kubeconfig}"
 
     for node in discovery.machines:
-        role = "server" if node.is_server else "agent"
         login = "" if discovery.ssh_error(node) else ", SSH works"
-        yield f"{role}: {node.name} at {node.address}{login}"
+        yield f"{node.role}: {node.name} at {node.address}{login}"
 
     for cluster, databases in discovery.postgres.items():
         yield f"PostgreSQL: {cluster}: {', '.join(databases) or 'databases unknown'}"

@@ -41,7 +41,6 @@ from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.kube.restorable import strip_generated_fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
 from drkit.common import safe_yaml
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed
@@ -167,8 +166,7 @@ def _connect_k3s_servers(config: Config, api: HttpApi) -> list[Node]:
     if not owns_an_addon:
         return []
 
-    k3s_servers = [machine for machine in inventory.cluster_machines(config.cluster, api) if machine.is_server]
-    return [connect_node(server.name, server.address, config.cluster.ssh) for server in k3s_servers]
+    return inventory.connect_servers(config.cluster, api)
 
 
 def find_owned_addons(config: Config, api: KubeApi) -> tuple[OwnedAddon, ...]:

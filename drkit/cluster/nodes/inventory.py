@@ -153,6 +153,11 @@ def connect_machine(cluster: ClusterConfig, machine: NodeView) -> Node:
     return connect_node(machine.name, ssh_address(cluster, machine), ssh)
 
 
+def connect_servers(cluster: ClusterConfig, client: KubeApi | None) -> list[Node]:
+    """Return a connection to each k3s server among the ``cluster_machines``."""
+    return [connect_machine(cluster, machine) for machine in cluster_machines(cluster, client) if machine.is_server]
+
+
 def enrolled_known_hosts(cluster: ClusterConfig, machine: NodeView) -> Path:
     """Return the file for the host keys that a new node has reported. No node can add a key for another one."""
     node = hashlib.sha256(f"{cluster.name}/{machine.name}/{machine.uid}".encode()).hexdigest()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import atexit
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.inventory import cluster_machines, connect_machine, is_port_open
+from drkit.cluster.nodes.inventory import connect_servers, is_port_open
 from drkit.common.errors import NodeUnreachable
 from drkit.config.sections import ClusterConfig
 
@@ -33,7 +33,7 @@ def open_tunnel(cluster: ClusterConfig, host: str, port: int) -> _Address:
             stack.close()
 
         failure = NodeUnreachable("found no k3s server", "list one in cluster.servers")
-        for node in _connect_servers(cluster):
+        for node in _find_servers(cluster):
             stack = ExitStack()
             try:
                 local_end = stack.enter_context(node.forward(host, port, private=True))
@@ -47,7 +47,11 @@ def open_tunnel(cluster: ClusterConfig, host: str, port: int) -> _Address:
         raise failure
 
 
-def _connect_servers(cluster: ClusterConfig) -> list[Node]:
+def _find_servers(cluster: ClusterConfig) -> list[Node]:
     """Return the k3s servers. The API is asked only if none is configured."""
     api = None if cluster.servers else connect_cluster(cluster)
-    return [connect_machine(cluster, machine) for machine in cluster_machines(cluster, api) if machine.is_server]
+    if api is None:
+        return connect_servers(cluster, None)
+
+    with closing(api):
+        return connect_servers(cluster, api)

@@ -7,6 +7,7 @@ camel case. A missing or malformed field has its default.
 from __future__ import annotations
 
 import json
+from typing import Literal
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
@@ -58,6 +59,10 @@ class NodeView(ObjectView):
     def is_server(self) -> bool:
         """Whether the node runs the control plane of k3s."""
         return CONTROL_PLANE_LABEL in self.labels or _MASTER_LABEL in self.labels
+
+    @property
+    def role(self) -> Literal["server", "agent"]:
+        return "server" if self.is_server else "agent"
 
     @property
     def is_etcd_member(self) -> bool:

@@ -54,6 +54,11 @@ class PodView(ObjectView):
         return self.phase in {"Succeeded", "Failed"}
 
     @property
+    def state(self) -> str:
+        """Why a container is waiting, or else the phase of the pod."""
+        return next((container.waiting_for for container in self.containers if container.waiting_for), self.phase)
+
+    @property
     def deletion_requested(self) -> datetime | None:
         """When the grace period began; None if the pod is not terminating."""
         if self.deletion_deadline is None:

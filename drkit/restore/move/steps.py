@@ -24,7 +24,6 @@ from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
 from drkit.steps.base import RestoreContext, Step, StepCall
-from drkit.steps.plan_contents import Role
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import FinalPoint
 from drkit.target.infrastructure import Infrastructure
@@ -127,7 +126,7 @@ class ShutDownOldCluster(Fence):
         off = {status.name for status in statuses if status.off}
 
         def disable(member: NodeView) -> None:
-            install_k3s.disable_k3s(inventory.connect_machine(context.config.cluster, member), _role(member))
+            install_k3s.disable_k3s(inventory.connect_machine(context.config.cluster, member), member.role)
 
         # A later attempt must not depend on old machines that the user has switched off meanwhile.
         running = [] if self.id in context.results else [node for node in _old_nodes(context) if node.name not in off]
@@ -153,7 +152,7 @@ def revert_shutdown(context: RestoreContext) -> None:
     powered_on = {status.name for status in statuses if status.exists}
     for node in _old_nodes(context):
         if node.name not in powered_on:
-            install_k3s.enable_k3s(inventory.connect_machine(context.config.cluster, node), _role(node))
+            install_k3s.enable_k3s(inventory.connect_machine(context.config.cluster, node), node.role)
 
 
 def _stop_new_machines(context: RestoreContext) -> None:
@@ -168,7 +167,3 @@ def _stop_new_machines(context: RestoreContext) -> None:
 
 def _old_nodes(context: RestoreContext) -> Sequence[NodeView]:
     return inventory.merge_members(context.config.cluster.servers, recorded_nodes(context.topology))
-
-
-def _role(node: NodeView) -> Role:
-    return "server" if node.is_server else "agent"

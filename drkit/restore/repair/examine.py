@@ -105,7 +105,7 @@ def _log_in(cluster: ClusterConfig, members: Sequence[NodeView]) -> list[Examine
     def examine(member: NodeView) -> ExaminedNode:
         node = ExaminedNode(
             name=member.name,
-            role="server" if member.is_server else "agent",
+            role=member.role,
             condition=NodeCondition.LOST,
             address=inventory.ssh_address(cluster, member),
             ips=tuple(dict.fromkeys(member.ips)),

@@ -197,7 +197,7 @@ class ProbedUpgrade:
         except DrkitError as error:
             return [error.message]
 
-        unready = [f"pod {pod.ref}: {_unready_reason(pod)}" for pod in pods if _owner(pod) not in unready_before]
+        unready = [f"pod {pod.ref}: {pod.state}" for pod in pods if _owner(pod) not in unready_before]
         return [*unready, *self._baseline.problems()]
 
 
@@ -214,10 +214,6 @@ def _is_unready(pod: PodView) -> bool:
 def _owner(pod: PodView) -> tuple[str, str]:
     """Return an identity that a pod shares with its replacements."""
     return pod.namespace, pod.workload or pod.name
-
-
-def _unready_reason(pod: PodView) -> str:
-    return next((container.waiting_for for container in pod.containers if container.waiting_for), pod.phase)
 
 
 def _not_probed(reason: str) -> Finding:
