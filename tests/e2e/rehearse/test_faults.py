@@ -17,7 +17,6 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(2 * COL
 
 REASONS = {
     "gone-image": "cannot pull the image",
-    "missing-directory": "/srv/made-by-hand",
     "skipped-volume": "does not become ready",
     "wrong-password": "exits with 1",
     "docfast-staging": "answers 503 instead of 200",
@@ -71,6 +70,7 @@ def find_planted_faults(world: World, machine: AdminMachine, calls: OutsideCalls
         assert reason in applications[name]["reason"], screen
         assert any(line.startswith("  ! ") and name in line for line in status.splitlines()), status
 
+    assert applications["own-directory"]["outcome"] == "passed"
     assert applications["needs-outside"]["outcome"] == "not judged"
     assert applications["needs-outside"]["needs"] == [world.inbox.address]
 

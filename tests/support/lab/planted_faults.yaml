@@ -18,11 +18,11 @@ spec:
 ---
 apiVersion: v1
 kind: Namespace
-metadata: {name: missing-directory}
+metadata: {name: own-directory}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: app, namespace: missing-directory}
+metadata: {name: app, namespace: own-directory}
 spec:
   selector: {matchLabels: {app: app}}
   template:

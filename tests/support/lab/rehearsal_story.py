@@ -57,7 +57,7 @@ def last_record(machine: AdminMachine) -> Any:
 
 
 def plant_faults(world: World) -> None:
-    """Deploy applications that work now, and would not after a rebuild. ``needs-outside`` would."""
+    """Deploy applications that would not work after a rebuild, and ``needs-outside`` and ``own-directory``."""
     image = world.kubectl("-n", "docfast", "get", "deployment/docfast", "-o", "jsonpath={..image}").split()[0]
     uri = world.kubectl("-n", "docfast", "get", "secret/database", "-o", "jsonpath={.data.uri}")
 
