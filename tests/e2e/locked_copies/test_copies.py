@@ -491,7 +491,12 @@ def test_a_gap_in_the_vaults_wal_names_the_copy_before_any_loss(shop: Shop, buck
     create_recovery_key(site)
     site.run("copy")
     shop.crash()
-    site.borg("delete", f"{site.path}/vault-wal::{archive.read().records[-2].name}")
+
+    # One call can store two batches within a second, and either may have the highest id.
+    names = [record.name for record in archive.read().records]
+    *_, before_the_end = (name for name in names if name not in {max(names), names[-1]})
+    site.borg("delete", f"{site.path}/vault-wal::{before_the_end}")
+
     assert "--from-vault offsite" in site.run("restore", "--to", "spare", expect=15).err
     site.run("restore", "--to", "spare", "--from-vault", "offsite")
     assert shop.restored() == ["a", "b", "c"]
