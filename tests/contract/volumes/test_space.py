@@ -149,7 +149,9 @@ def test_space_of_an_append_only_prune_is_freed_later(site: VolumeSite, box: Loo
     assert "nothing freed (the access is append-only)" in run_prune(site, with_prune_key=False).summary
     assert stored_bytes(box, "cluster-volumes") > 2 * FILE_BYTES
 
-    assert not run_prune(site).vaults["cluster"].is_append_only
+    report = run_prune(site)
+    assert "0 points removed, 1 kept" in report.summary
+    assert not report.vaults["cluster"].is_append_only
     assert stored_bytes(box, "cluster-volumes") < 1.1 * FILE_BYTES
 
 
