@@ -9,7 +9,7 @@ from pydantic import Field, PlainSerializer, PlainValidator
 
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask_document
-from drkit.common.values import Value, from_document, to_document
+from drkit.common.values import Ref, Value, from_document, to_document
 
 _CLASSES: dict[str, type[JournalValue]] = {}
 
@@ -54,6 +54,15 @@ class GivenUp(StepResult):
 
     skipped: bool = True
     sources: tuple[str, ...]
+
+
+class LoadedOnNode(StepResult):
+    """Only this node has the files of ``claim``, although the scheduler may take its pods to any node."""
+
+    unmasked = ("claim", "node")
+
+    claim: Ref
+    node: str
 
 
 class RecoveredPoints(StepResult):

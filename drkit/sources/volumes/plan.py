@@ -78,6 +78,10 @@ class VolumeRestorer(Restorer):
             elif draft.mode.is_rebuild and claim not in old_volumes.reused:
                 draft.warn(f"{source.name} is skipped: its volume will be empty")
 
+            is_new_cluster = draft.mode.is_rebuild or draft.policies.fills_new_cluster
+            if is_new_cluster and source.name in draft.used_sources:
+                _plan_node_check(draft, source, draft.request.renamed(claim))
+
         _warn_of_empty_volumes(draft, old_volumes)
 
     def has_paths(self, selector: str) -> bool:
@@ -117,10 +121,9 @@ def _plan_survivors(draft: PlanDraft, kept: Mapping[str, Collection[str]]) -> No
     for source, found in survey.data.items():
         draft.warn(*found.warnings)
         claim = Ref.parse(source.removeprefix("volumes/"))
-        backup = VolumeDetails.of(draft.sources[source]) if found.node and source in draft.sources else VolumeDetails()
 
-        if backup.is_unpinned and "@" not in claim.name:
-            draft.add(RestorePhase.HANDOVER, CheckPodsHaveFiles(claim=claim, path=backup.path, node=found.node))
+        if found.node and source in draft.sources:
+            _plan_node_check(draft, draft.sources[source], claim, found.node)
         if found.lost_claim:
             draft.pending.claims.append(claim)
             draft.add(RestorePhase.DATA, RenewClaim(claim=claim, manifest=found.lost_claim))
@@ -135,6 +138,14 @@ def _plan_survivors(draft: PlanDraft, kept: Mapping[str, Collection[str]]) -> No
 
     for data, names in sources_by_data.items():
         draft.add(RestorePhase.PAUSE, KeepData(data=data, replace_command=_undo_of(draft, sorted(names))))
+
+
+def _plan_node_check(draft: PlanDraft, source: SourceEntry, claim: Ref, node: str = "") -> None:
+    backup = VolumeDetails.of(source)
+    is_on_one_node = "@" not in claim.name
+
+    if backup.is_unpinned and is_on_one_node:
+        draft.add(RestorePhase.HANDOVER, CheckPodsHaveFiles(claim=claim, path=backup.path, node=node))
 
 
 def _undo_of(draft: PlanDraft, sources: Sequence[str]) -> str:

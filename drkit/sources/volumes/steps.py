@@ -38,7 +38,7 @@ from drkit.steps.executor import unrecorded_call
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.policies import ExistingData
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
-from drkit.steps.results import StepResult
+from drkit.steps.results import LoadedOnNode, StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.infrastructure import Infrastructure
@@ -143,10 +143,14 @@ class _ClaimStep(Step):
             agent = NodeAgent(directory=directory, repository=repository, writable=True, is_new_node=is_new_node)
             return note_damage(repository, agent.run(task, result))
 
-    def warn_if_unpinned(self, call: StepCall, directory: VolumeDirectory) -> None:
-        if directory.is_unpinned and len(inventory.list_nodes(admin_api(call))) > 1:
-            node = directory.node.name
-            call.warn(f"{self.source} is a hostPath with its files only on {node}: pin its pods to that node")
+    def note_node(self, call: StepCall, directory: VolumeDirectory, result: StepResult) -> StepResult:
+        """Add the node to the result if the pods could start on another one, without their files."""
+        if not directory.is_unpinned or len(inventory.list_nodes(admin_api(call))) == 1:
+            return result
+
+        node = directory.node.name
+        call.warn(f"{self.source} is a hostPath with its files only on {node}: pin its pods to that node")
+        return LoadedOnNode(**vars(result), claim=self.claim, node=node)
 
     def report_problems(self, call: StepCall, restored: RestoredFiles) -> None:
         """Report the files that could not be restored exactly. The restore continues, and ends as a partial failure."""
@@ -181,15 +185,14 @@ class LoadVolume(_ClaimStep):
             if was_interrupted:
                 _log.info("continuing to fill %s: this restore has begun with it earlier", self.claim)
             elif has_entries(directory):
-                return self._keep_files(call, directory)
+                return self.note_node(call, directory, self._keep_files(call, directory))
 
             api.patch(path, _annotation_patch(LOADING_ANNOTATION, restore_id))
             restored = self.run_agent(call, directory, "extract:load", RestoredFiles)
             self.report_problems(call, restored)
 
-        self.warn_if_unpinned(call, directory)
         admin_api(call).patch(path, _annotation_patch(LOADING_ANNOTATION, None))
-        return _COMPARED
+        return self.note_node(call, directory, _COMPARED)
 
     def _keep_files(self, call: StepCall, directory: VolumeDirectory) -> StepResult:
         """Accept a volume with files if it is the old one, or if an earlier attempt has filled it. Change nothing."""
@@ -348,9 +351,8 @@ class MergeFiles(_ClaimStep, OpeningStep):
                     f"stop that program, which may run on {directory.node.name} itself",
                 )
 
-        self.warn_if_unpinned(call, directory)
         self._report(call, restored, keeps_changed_files=prefer == KEEP_EXISTING)
-        return StepResult(unverified=bool(restored.kept) and prefer == KEEP_EXISTING)
+        return self.note_node(call, directory, StepResult(unverified=bool(restored.kept) and prefer == KEEP_EXISTING))
 
     def _merge(self, call: StepCall, directory: VolumeDirectory, prefer: str) -> RestoredFiles:
         saved = call.context.shared(SavedState)

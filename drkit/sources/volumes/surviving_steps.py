@@ -31,6 +31,7 @@ from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.sources.volumes.steps import choose_node, claim_path
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
+from drkit.steps.results import LoadedOnNode
 from drkit.target.admin_api import admin_api
 from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.gate.data_users import claims_of
@@ -247,27 +248,33 @@ class CheckPodsHaveFiles(Step):
     """Reports the pods of a volume that is not pinned, if they have started on another node than its files."""
 
     action = "check-node"
-    title = "check that the pods of {claim} run on {node}, which has their files"
+    title = "check that the pods of {claim} run on the node that has their files"
     category = StepCategory.VERIFICATION
 
     claim: Ref
     path: str
-    node: str
+    node: str = ""
+    """Empty if the step that loads the files chooses the node."""
 
     @property
     def subject(self) -> str:
         return str(self.claim)
 
     def run(self, call: StepCall) -> None:
+        loaded_on = {result.claim: result.node for result in call.context.results_of(LoadedOnNode)}
+        node_with_files = loaded_on.get(self.claim, self.node)
+        if not node_with_files:
+            return
+
         pods = [pod for pod in ClusterPods(admin_api(call)).existing() if is_on_node(pod)]
         users = {workload_of(pod): pod for pod in pods if mounts_volume(pod, self.claim, self.path)}
 
         for workload, pod in users.items():
-            if (node := pod["spec"]["nodeName"]) != self.node:
+            if (node := pod["spec"]["nodeName"]) != node_with_files:
                 call.partial(
                     f"the files of {describe_workload(workload)}",
-                    reason=f"they are on {self.node}, and its pod has started on {node}",
-                    retry=pin_command(workload, self.node),
+                    reason=f"they are on {node_with_files}, and its pod has started on {node}",
+                    retry=pin_command(workload, node_with_files),
                 )
 
 

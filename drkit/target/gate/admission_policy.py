@@ -35,6 +35,8 @@ _POLICIES: Final = f"/apis/{_API_VERSION}/validatingadmissionpolicies"
 _POLICY: Final = f"{_POLICIES}/{GATE_NAME}"
 _BINDING: Final = f"/apis/{_API_VERSION}/validatingadmissionpolicybindings/{GATE_NAME}"
 _STATE_ANNOTATION: Final = "drkit.dev/gate"
+_PLACED_ANNOTATION: Final = "drkit.dev/placed"
+"""On a binding that drkit has made. The API server copies it to the pod."""
 
 _PROBE_PREFIX: Final = "drkit-probe-"
 _EFFECT_SECONDS: Final = 60.0
@@ -71,7 +73,11 @@ _IS_LISTED_POD: Final = f"""
 """
 _ALLOWED_BY_KIND: Final = {
     # drkit's own pod mounts a volume to save or fill it.
-    "Binding": "variables.isListedPod || object.metadata.name.startsWith('drkit-mount-')",
+    "Binding": f"""
+        variables.isListedPod
+        || object.metadata.name.startsWith('drkit-mount-')
+        || object.metadata.?annotations[?'{_PLACED_ANNOTATION}'].hasValue()
+    """,
     "Pod": """
         !has(object.spec.nodeName)
         || variables.isListedPod
@@ -141,6 +147,19 @@ def remove_gate(api: KubeApi) -> None:
     """Delete the policy and its binding, if they exist."""
     api.delete(_BINDING)
     api.delete(_POLICY)
+
+
+def bind_through_gate(api: KubeApi, pod: Object, node: str) -> None:
+    """Bind a waiting pod to a node, although the gate still keeps the scheduler from doing so.
+
+    Raises:
+        KubeRefused: the pod is gone, or has a node by now.
+    """
+    namespace, name = fields.namespaced_name(pod)
+    metadata = {"name": name, "uid": pod["metadata"]["uid"], "annotations": {_PLACED_ANNOTATION: "with its files"}}
+    binding = {"apiVersion": "v1", "kind": "Binding", "metadata": metadata, "target": {"name": node}}
+
+    api.create(f"/api/v1/namespaces/{namespace}/pods/{name}/binding", binding)
 
 
 def wait_until_enforced(api: KubeApi, gate: Gate) -> None:

@@ -63,11 +63,16 @@ def is_part_of_database(pod: Object) -> bool:
     return CLUSTER_LABEL in labels or POOLER_LABEL in labels
 
 
-def _uses_directly(pod: Object, location: DataLocation) -> bool:
-    mounts_data = not claims_of(pod).isdisjoint(location.claims)
+def mounts_files(pod: Object, location: DataLocation) -> bool:
+    """Return whether a pod mounts one of the location's claims, or its directory on a node."""
+    mounts_claim = not claims_of(pod).isdisjoint(location.claims)
     mounts_directory = bool(location.host_path) and bool(host_path_volumes(pod, location.host_path))
+    return mounts_claim or mounts_directory
+
+
+def _uses_directly(pod: Object, location: DataLocation) -> bool:
     serves_data = location.server is not None and belongs_to(pod, location.server)
-    return mounts_data or mounts_directory or serves_data
+    return mounts_files(pod, location) or serves_data
 
 
 def _find_connected(cluster: ClusterPods, pods: Sequence[Object], location: DataLocation) -> set[ObjectIdentity]:

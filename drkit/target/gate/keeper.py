@@ -29,6 +29,7 @@ from drkit.target.admin_api import admin_api
 from drkit.target.gate.admission_policy import read_gate, remove_gate, store_gate, wait_until_enforced
 from drkit.target.gate.model import AwaitedData, Gate, GateStage, name_prefix
 from drkit.target.gate.passes import PodVerdicts, is_refused
+from drkit.target.gate.place_pods import place_pods
 
 _POLL_SECONDS: Final = 0.5
 _REVIEW_SECONDS: Final = 5.0
@@ -131,6 +132,8 @@ class Gatekeeper:
             verdicts = PodVerdicts(edit(old), ClusterPods(api), _loaded_data(self._context))
             new = verdicts.updated_gate()
             if new != old:
+                place_pods(api, self._context, [pod for pod in verdicts.pods if _is_released(pod, old, new)])
+
                 _log.info("the gate is in the stage %s, and passes: %s", new.stage, new.passes)
                 store_gate(api, new)
 
@@ -242,6 +245,12 @@ def _wake_controllers(api: KubeApi, expected_pods: Iterable[Object]) -> None:
                 patch_if_exists(api, path, {"metadata": {"annotations": {_WAKE_ANNOTATION: value}}})
         except KubeRefused as error:
             _log.info("cannot wake %s %s/%s, which tries again by itself: %s", kind, namespace, name, error.reason)
+
+
+def _is_released(pod: Object, old: Gate, new: Gate) -> bool:
+    """Return whether a pod has waited for a node, and may get one now."""
+    is_waiting = not (is_expected(pod) or is_on_node(pod) or pod in old.stopped_pods)
+    return is_waiting and old.holds(pod) and not new.holds(pod)
 
 
 def _is_worth_replacing(pod: Object, old: Gate, new: Gate) -> bool:

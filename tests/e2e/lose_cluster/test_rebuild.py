@@ -34,6 +34,10 @@ spec:
         - {name: gallery, image: "gallery:1", volumeMounts: [{name: photos, mountPath: /photos}]}
       volumes:
         - {name: photos, hostPath: {path: /mnt/photos}}
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, preference: {matchExpressions: [{key: preferred, operator: Exists}]}}
 """
 
 
@@ -105,6 +109,7 @@ def test_three_etcd_servers_are_restored_in_both_modes(owner: Site, network: Hol
         server.start_k3s({"server": f"https://{first.address}:6443", "token": FIRST_SERVER["token"]})
         first.run(f"k3s kubectl wait --for=create --timeout=120s node/{server.name}")
     deploy_shop(owner, old)
+    deploy_gallery_on_unwanted_node(old)
 
     configure(owner, spares=[])
     owner.run("backup")
@@ -118,7 +123,28 @@ def test_three_etcd_servers_are_restored_in_both_modes(owner: Site, network: Hol
         assert_shop_is_back(spares)
         members = spares[0].objects("nodes --selector=node-role.kubernetes.io/etcd")
         assert set(members) == {server.name for server in spares}
+
+        gallery_node = node_of_gallery(spares)
+        assert "preferred" not in members[gallery_node.name]["metadata"]["labels"]
+        assert gallery_node.run(f"cat {STARTED_PODS}/default_gallery-* | sort --unique") == "cat.jpg\n"
         lose(spares)
+
+
+def deploy_gallery_on_unwanted_node(servers: list[HollowServer]) -> None:
+    """Leave the gallery's files on a node to which the scheduler would not take its next pod."""
+    servers[0].run("k3s kubectl apply --filename=-", GALLERY)
+    node = node_of_gallery(servers)
+    node.run("mkdir -p /mnt/photos; cat >/mnt/photos/cat.jpg", ORDERS)
+
+    others = " ".join(server.name for server in servers if server != node)
+    node.run(f"k3s kubectl label nodes {others} preferred=yes")
+
+
+def node_of_gallery(servers: list[HollowServer]) -> HollowServer:
+    servers[0].run("k3s kubectl rollout status --timeout=180s deployment/gallery")
+    (pod,) = servers[0].objects("pods --selector=app=gallery").values()
+
+    return next(server for server in servers if server.name == pod["spec"]["nodeName"])
 
 
 def lose(servers: list[HollowServer]) -> None:

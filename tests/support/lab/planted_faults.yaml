@@ -34,7 +34,6 @@ spec:
           command: [sleep, infinity]
           volumeMounts: [{name: host, mountPath: /host, readOnly: true}]
       volumes: [{name: host, hostPath: {path: /srv/made-by-hand, type: Directory}}]
-      nodeSelector: {node-role.kubernetes.io/control-plane: "true"} # only the pod's node gets the directory back
 ---
 apiVersion: v1
 kind: Namespace
