@@ -9,7 +9,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -29,27 +29,32 @@ POSTGRES = "PostgreSQL"
 
 _MAX_NAME_LENGTH = 256
 _MAX_VALUE_LENGTH = 2000
-_HOST = r"(?P<host>[A-Za-z0-9][A-Za-z0-9.-]{0,252})"
+_HOST = r"\[?(?P<host>(?<=\[)[0-9A-Fa-f:]{2,39}|[A-Za-z0-9][A-Za-z0-9.-]{0,252})\]?"
+"""A name, an IPv4 address, or an IPv6 address in brackets."""
+_POSTGRES_SCHEMES = "postgres(?:ql)?|postgis|ecto"
+_OTHER_SCHEMES = "mysql2?|mariadb|mongodb|rediss?|valkeys?|sqlserver|mssql|libsql|clickhouse|cockroachdb"
 
 # The first pattern needs the last @, because a password may contain any character.
 _DATABASE_URL = re.compile(
-    rf"(?:jdbc:)?(?:postgres(?:ql)?|mysql|mariadb|mongodb|rediss?|sqlserver|libsql)(?:\+\w+)?://"
-    rf"(?:.*@)?{_HOST}(?:[:/?;,][^@]*)?"
+    rf"(?:jdbc:)?(?:{_POSTGRES_SCHEMES}|{_OTHER_SCHEMES})(?:\+\w+)?://(?:.*@)?{_HOST}(?:[:/?;,][^@]*)?"
 )
-_POSTGRES_SCHEME = re.compile(r"(?:jdbc:)?postgres(?:ql)?(?:\+\w+)?://")
+_GO_MYSQL_DSN = re.compile(rf".*@tcp\({_HOST}(?::\d+)?\)/[^@]*")
+_POSTGRES_SCHEME = re.compile(rf"(?:jdbc:)?(?:{_POSTGRES_SCHEMES})(?:\+\w+)?://")
 _REFERENCE = re.compile(r"\$\((?P<name>[^()]{1,256})\)")
 _URL_PARAMETERS = re.compile(r"[?;][\w.-]+=.*", re.DOTALL)
 """They may have a password with an @, whose end would be taken for the host."""
 _DATABASE_HOST = re.compile(rf"{_HOST}(?::\d+)?")
 _ENGINE = r"(?:DB|DATABASE|POSTGRES(?:QL)?|PG|MYSQL|MARIADB|MONGO|REDIS|ELASTICSEARCH|OPENSEARCH|(?<![A-Z])ES)"
-_HOST_VARIABLE = re.compile(rf".*{_ENGINE}_*(?:HOST|HOSTNAME|SERVER)")
+_HOST_VARIABLE = re.compile(rf".*{_ENGINE}(?:_+(?:URL|CONNECTION))?_*(?:HOST|HOSTNAME|SERVER)")
+_HTTP_DATABASE_VARIABLE = re.compile(r".*(?:SUPABASE|ELASTICSEARCH|OPENSEARCH|CLICKHOUSE|COUCHDB)_URL")
 
 # The keyword format of libpq, as in "host=db dbname=shop", and that of .NET, as in "Host=db;Database=shop".
 _KEYWORD_HOST = re.compile(rf"(?:^|[;\s])(?:host|server)={_HOST}(?:$|[;,:\s])", re.IGNORECASE)
 _KEYWORD_DATABASE = re.compile(r"(?:^|[;\s])(?:dbname|database)=", re.IGNORECASE)
 _OPTION = re.compile(r"^--?[\w.-]+=")
 _BUCKET_NAME = r"(?P<bucket>(?!true$|false$)[a-z0-9][a-z0-9._-]{2,62})"
-_BUCKET_URL = re.compile(rf"(?:s3|gs)://{_BUCKET_NAME}(?:/[^@]*)?")
+_BUCKET_URL = re.compile(rf"(?:s3://|gs://|s3:(?:https?://)?[\w.:-]+/){_BUCKET_NAME}(?:/[^@]*)?")
+"""The last form is restic's, with the endpoint before the bucket."""
 _BUCKET_VARIABLE = re.compile(r"(?!.*INFLUX).*(?<!BIT)BUCKET(?:_?NAME)?")
 """TOKEN_BITBUCKET has a secret, and a bucket of InfluxDB is a database."""
 _ENDPOINT_VARIABLE = re.compile(r".*(?:S3|AWS|MINIO|STORAGE|BUCKET).*(?:ENDPOINT|ENDPOINT_URL|BUCKET_URL|HOST)")
@@ -94,7 +99,8 @@ def find_external_data(
                     found[namespace].add((POSTGRES if host in postgres_hosts else "database", host))
 
             # A bucket of a storage server in the cluster is in that server's volume.
-            if all(settings.outside_host(namespace, host) for host in _endpoint_hosts(variables)):
+            endpoints = list(_endpoint_hosts(variables))
+            if not endpoints or any(settings.outside_host(namespace, host) for host in endpoints):
                 found[namespace].update(("bucket", name) for name in _buckets(variables))
 
     return {namespace: [_describe(*place) for place in sorted(places)] for namespace, places in found.items() if places}
@@ -152,10 +158,17 @@ def _postgres_urls(settings: PodSettings, namespace: str, variables: Mapping[str
 
 def _database_hosts(variables: Mapping[str, str]) -> Iterator[str]:
     for name, value in variables.items():
-        pattern = _DATABASE_HOST if _HOST_VARIABLE.fullmatch(name) else _DATABASE_URL
-        if (address := pattern.fullmatch(_URL_PARAMETERS.sub("", value))) or (
-            _KEYWORD_DATABASE.search(value) and (address := _KEYWORD_HOST.search(value))
-        ):
+        patterns = [_DATABASE_URL, _GO_MYSQL_DSN]
+        if _HOST_VARIABLE.fullmatch(name):
+            patterns.append(_DATABASE_HOST)
+        if _HTTP_DATABASE_VARIABLE.fullmatch(name):
+            patterns.append(_ENDPOINT)
+
+        matches = [pattern.fullmatch(_URL_PARAMETERS.sub("", value)) for pattern in patterns]
+        if _KEYWORD_DATABASE.search(value):
+            matches.append(_KEYWORD_HOST.search(value))
+
+        if address := next(filter(None, matches), None):
             yield address["host"]
 
 
@@ -194,7 +207,8 @@ class PodSettings:
             value = self._value(namespace, variable)
             variables[fields.text(variable, "name")] = _expand(value, variables) if "value" in variable else value
 
-        for position, argument in enumerate(fields.items(container, "args")):
+        arguments = [*fields.items(container, "command"), *fields.items(container, "args")]
+        for position, argument in enumerate(arguments):
             variables[f"argument {position}"] = _OPTION.sub("", _expand(str(argument), variables))
 
         # The time of the patterns grows with the square of the length.
@@ -207,13 +221,14 @@ class PodSettings:
     def outside_host(self, namespace: str, host: str) -> str:
         """Return where a host name leads if that is outside the cluster, and otherwise an empty string."""
         name, *domain = host.lower().removesuffix(".").split(".")
-        is_service = not domain or "svc" in domain or domain[-1] in self._namespaces
-        is_pod_of_service = len(domain) == 1 and Ref(namespace, domain[0]) in self._services  # such as db-0.db
-        if is_pod_of_service:
+        if self._is_pod_of_service(namespace, domain):
             return ""
-        if is_service:
-            ref = Ref(domain[0] if domain else namespace, name)
-            return self._outside_target(ref)
+
+        # A namespace may be named like a top-level domain, such as app or shop.
+        has_only_namespace = len(domain) == 1 and domain[0] in self._namespaces
+        is_short_name = not domain and ":" not in name
+        if is_short_name or has_only_namespace or "svc" in domain:
+            return self._outside_target(Ref(domain[0] if domain else namespace, name))
 
         try:
             address = ipaddress.ip_address(host)
@@ -222,6 +237,16 @@ class PodSettings:
 
         is_cluster_ip = any(fields.text(service, "spec", "clusterIP") == host for service in self._services.values())
         return "" if address.is_loopback or address.is_unspecified or is_cluster_ip else host
+
+    def _is_pod_of_service(self, namespace: str, domain: Sequence[str]) -> bool:
+        """Return whether a name with this domain is like ``db-0.db`` or ``db-0.db.shop``."""
+        match domain:
+            case [service]:
+                return Ref(namespace, service) in self._services
+            case [service, other_namespace]:
+                return Ref(other_namespace, service) in self._services
+
+        return False
 
     def _outside_target(self, ref: Ref) -> str:
         """Return the host outside the cluster for which a Service stands: by its name, or by endpoints set by hand."""

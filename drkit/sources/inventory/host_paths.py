@@ -35,7 +35,7 @@ _SYSTEM_DIRECTORIES = tuple(
         "/bin /boot /dev /lib /lib64 /proc /run /sbin /sys /var/lock /var/log /var/run",
         "/usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/local/bin /usr/sbin /usr/src /usr/share/ca-certificates",
         "/etc/cni /etc/iscsi /etc/kubernetes /etc/pki /etc/rancher /etc/ssl /etc/sysctl.d /etc/systemd",
-        "/opt/cni /var/lib/cni /var/lib/containerd /var/lib/docker /var/lib/kubelet /var/lib/rancher",
+        "/opt/cni /var/lib/cni /var/lib/containerd /var/lib/docker /var/lib/kubelet /var/lib/rancher/k3s",
         "/usr/share/zoneinfo /var/lib/dbus",
     )
     for path in group.split()
@@ -111,7 +111,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
     for (namespace, path), mounts in sorted(mounts_by_path.items()):
         types = _types_where_used(path, mounts, types_by_node)
         is_on_every_node = any(mount.workload_kind == "DaemonSet" for mount in mounts)
-        has_driver_mounts = any(_propagates_mounts(mount) and mount.host_path == path for mount in mounts)
+        has_driver_mounts = any(_is_of_driver(mount) and mount.host_path == path for mount in mounts)
         has_driver_state = all(mount.workload in storage_servers for mount in mounts)
         agents = node_agents if any(mount.is_writable for mount in mounts) else system_readers
         is_agents_state = _is_within(path, _AGENT_DIRECTORIES) and all(mount.workload in agents for mount in mounts)
@@ -150,6 +150,11 @@ def _is_forbidden(mount: Mount, storage: ClusterStorage) -> bool:
 
 def _propagates_mounts(mount: Mount) -> bool:
     return mount.settings.get("mountPropagation") == "Bidirectional"
+
+
+def _is_of_driver(mount: Mount) -> bool:
+    """Tell a driver, which runs on every node, from an application that has copied its setting."""
+    return _propagates_mounts(mount) and mount.workload_kind not in {"Deployment", "StatefulSet"}
 
 
 def _find_storage_servers(storage: ClusterStorage) -> set[Ref]:

@@ -38,6 +38,15 @@ def pod_with(**container: object) -> Object:
         ({"GITEA__database__HOST": "db.example.org:5432"}, ["db.example.org"]),
         ({"URL": "jdbc:sqlserver://db.example.org;user=shop;password=p@ss.word"}, ["db.example.org"]),
         ({"URL": "postgres://db.example.org/shop?password=p@ss.word"}, ["db.example.org"]),
+        ({"URL": "postgres://u:p@db.provider.data/shop", "DB_HOST": "db-0.db.shop"}, ["db.provider.data"]),
+        ({"URL": "ecto://u:p@[2001:db8::2]:5432/shop"}, ["2001:db8::2"]),
+        ({"DSN": "u:p@tcp(db.example.org:3306)/shop?parseTime=true"}, ["db.example.org"]),
+        ({"KC_DB_URL_HOST": "a.example", "database__connection__host": "b.example"}, ["a.example", "b.example"]),
+        (
+            {"SUPABASE_URL": "https://project.example.org", "ELASTICSEARCH_URL": "http://db:9200"},
+            ["project.example.org"],
+        ),
+        ({"S3_BUCKET": "photos", "S3_ENDPOINT": "https://s3.example", "MINIO_ENDPOINT": "http://db"}, ["photos"]),
         ({"TOKEN_BITBUCKET": "0123456789abcdef"}, []),
         ({"S3" * 500_000: "photos"}, []),
         ({"PGHOST": "by-hand"}, ["192.0.2.8"]),
@@ -52,6 +61,7 @@ def pod_with(**container: object) -> Object:
         ({"DB_HOST": "db", "REDIS_HOST": "cache.data", "PGHOST": "10.43.0.7", "MYSQL_HOST": "127.0.0.1"}, []),
         ({"URL": "postgres://shop@db.data.svc.cluster.local/shop", "HOME_PAGE": "https://example.org"}, []),
         ({"S3_BUCKET": "photos", "S3_ENDPOINT": "https://objects.example.org"}, ["photos"]),
+        ({"RESTIC_REPOSITORY": "s3:https://objects.example.org/archive/shop"}, ["archive"]),
         ({"REPLICA": "s3://archive/shop"}, ["archive"]),
         ({"S3_BUCKET": "photos", "S3_ENDPOINT": "http://minio.data:9000"}, []),
     ],
@@ -80,6 +90,7 @@ def test_url_is_found_in_a_cron_job_that_builds_it_from_other_variables() -> Non
 
 def test_arguments_prefixes_and_shares_are_found() -> None:
     pod = pod_with(
+        command=["server", "--cache=redis://cache.example.org"],
         args=["--database=postgres://db.example.org/shop"],
         envFrom=[{"prefix": "DB_", "configMapRef": {"name": "env"}}],
         volumeMounts=[{"name": name, "mountPath": f"/{name}"} for name in ("photos", "documents", "secrets")],
@@ -91,7 +102,7 @@ def test_arguments_prefixes_and_shares_are_found() -> None:
     ]
     settings = thing("ConfigMap", "shop/env", data={"HOST": "192.0.2.7"})
 
-    places = {"//nas/documents", "nas:/photos", "db.example.org", "192.0.2.7"}
+    places = {"//nas/documents", "nas:/photos", "cache.example.org", "db.example.org", "192.0.2.7"}
     assert set(protections(discovery(pod, settings))) == {f"shop/{place}" for place in places}
 
 

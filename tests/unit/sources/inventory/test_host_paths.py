@@ -109,7 +109,7 @@ def test_storage_drivers_claims_and_pipes_are_no_further_data(disk: Path) -> Non
     os.mkfifo(disk / "pipe")
 
     call = on_nodes(
-        workload("storage/manager", pod_spec(f"{disk}/driver", mountPropagation="Bidirectional")),
+        workload("storage/manager", pod_spec(f"{disk}/driver", mountPropagation="Bidirectional"), "DaemonSet"),
         workload("storage/engine", pod_spec(f"{disk}/driver/engine", f"{disk}/pipe")),
         workload("shop/web", pod_spec(f"{disk}/claim/photos")),
         claim("shop/data"),
@@ -119,6 +119,12 @@ def test_storage_drivers_claims_and_pipes_are_no_further_data(disk: Path) -> Non
         "shop/data": "files",
         f"storage/{NODE}:{disk}/driver": "skipped: it is the directory of a storage driver",
     }
+
+
+def test_application_that_propagates_mounts_is_no_storage_driver(disk: Path) -> None:
+    uploads = workload("shop/web", pod_spec(f"{disk}/app", mountPropagation="Bidirectional"))
+
+    assert list(protections(on_nodes(uploads)).values()) == ["files"]
 
 
 def test_state_of_a_storage_operator_is_not_brought_to_new_disks(disk: Path) -> None:
@@ -182,6 +188,7 @@ def test_single_file_is_named_as_not_covered(disk: Path) -> None:
         ("/var/lib/docker/volumes/shop/_data", True),
         ("/run/media/admin/disk", True),
         ("/var/lib/rancher/k3s/storage", False),
+        ("/var/lib/rancher/shop", True),
         ("/usr/share/zoneinfo/Europe/Berlin", False),
     ],
 )
