@@ -14,6 +14,7 @@ from drkit.sources.volumes import storage_waits
 from drkit.sources.volumes.storage_waits import awaiting_storage
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.k3s import hosts
+from tests.support.kube.gate_objects import mounts, workload
 from tests.support.lab.planes import Plane, plane
 from tests.support.restore.step_runner import ETCD, MACHINE, StepRunner, make_config, make_plan
 from tests.support.waiting import until
@@ -92,6 +93,17 @@ def test_interrupted_move_of_an_nfs_server_continues(cluster: Plane, monkeypatch
     assert cluster.api.get(f"{STORAGE_CLASSES.path}/nfs")["parameters"] == {"server": "10.0.0.3"}
     assert str(cluster.api.get("/apis/apps/v1/namespaces/default/deployments/nfs")["spec"]).count("10.0.0.3") == 2
     assert "drkit-recreate" not in str(cluster.objects("/api/v1/configmaps"))
+
+
+@pytest.mark.parametrize(("variable", "expected"), [("NFS_SERVER", "10.0.0.3"), ("ALLOWED_CLIENT", "10.0.0.2")])
+def test_provisioner_that_mounts_its_share_through_a_claim_gets_the_new_address(variable: str, expected: str) -> None:
+    container = {"name": "nfs", "env": [{"name": variable, "value": "10.0.0.2"}]}
+    provisioner = workload("default/nfs", containers=[container], **mounts("root"))
+
+    moved = StorageMoves(restore_id="restore-1", nfs_servers={"10.0.0.2": "10.0.0.3"}).adapt(provisioner)
+
+    assert moved is not None
+    assert moved["spec"]["template"]["spec"]["containers"][0]["env"] == [{"name": variable, "value": expected}]
 
 
 def test_records_of_longhorn_are_removed_while_its_webhook_is_down(cluster: Plane) -> None:

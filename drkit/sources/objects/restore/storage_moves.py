@@ -89,23 +89,32 @@ class StorageMoves:
         return moved
 
     def _move_server(self, obj: Object) -> Object:
-        if not any(fields.text(holder, "server") in self.nfs_servers for holder in _server_holders(obj)):
+        mounts_share = any(fields.text(holder, "server") in self.nfs_servers for holder in _server_holders(obj))
+        if not (mounts_share or any(map(self._names_server, _variables(obj)))):
             return obj
 
         moved = copy.deepcopy(obj)
         for holder in _server_holders(moved):
             self._replace(holder, "server")
 
-        # A provisioner mounts its share, and writes the address from its environment into new volumes.
-        for container in fields.items(pod_spec(moved), "containers"):
-            for variable in fields.items(container, "env"):
-                self._replace(variable, "value")
+        # A provisioner writes the address from its environment into new volumes.
+        for variable in _variables(moved):
+            self._replace(variable, "value")
 
         return moved
+
+    def _names_server(self, variable: Object) -> bool:
+        """Recognize a provisioner that mounts its share through a claim, and so has the address only here."""
+        return "NFS" in fields.text(variable, "name").upper() and fields.text(variable, "value") in self.nfs_servers
 
     def _replace(self, holder: Object, key: str) -> None:
         if address := self.nfs_servers.get(fields.text(holder, key)):
             holder[key] = address
+
+
+def _variables(obj: Object) -> Iterator[Object]:
+    for container in fields.items(pod_spec(obj), "containers"):
+        yield from fields.items(container, "env")
 
 
 def storage_moves(context: RestoreContext) -> StorageMoves:
