@@ -90,6 +90,8 @@ class RecordedHost(TypedDict, total=False):
     storage_clients: list[str]
     """``mount.nfs`` and ``mount.cifs`` if they are installed, and ``iscsiadm`` if its daemon runs."""
     exports: list[RecordedExport]
+    tailnet_addresses: list[str]
+    """Its addresses at Tailscale."""
     listeners: list[RecordedListener]
 
 
@@ -166,6 +168,8 @@ class ClusterTopology(TypedDict, total=False):
     """The workloads that start sealed, such as ``vault/StatefulSet/vault``."""
     pinned_workloads: dict[str, list[str]]
     """The names of the nodes that a workload accepts, if it selects them by name."""
+    published_ports: list[str]
+    """The ports of the nodes that Services and pods publish, such as ``25/tcp``."""
     traffic: dict[str, Any]
     """The public names; see ``drkit.target.traffic.model``."""
 

@@ -42,7 +42,6 @@ _MACHINE_SETTINGS = (
     "location",
     "server_type",
     "image",
-    "alternatives",
     "allow_other_architecture",
     "servers",
     "agents",
@@ -408,21 +407,6 @@ class ServerFilesConfig(Model):
     """Absolute paths to back up in addition to k3s's files. Directories are recursive."""
 
 
-class AlternativeConfig(Model):
-    """A fallback for a sold-out server type. An unset field keeps its original value."""
-
-    server_type: str | None = None
-    """The Hetzner server type to order instead."""
-    location: str | None = None
-    """The Hetzner location to order in instead."""
-
-    @model_validator(mode="after")
-    def _require_any_field(self) -> Self:
-        if self.server_type is None and self.location is None:
-            raise ValueError("expected a server_type, a location, or both")
-        return self
-
-
 DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
 """Without credentials: it becomes an argument of a program on the node."""
 
@@ -466,13 +450,11 @@ class Target(Model):
     token: Secret | None = None
     """A Read & Write token of the Hetzner project."""
     location: str | None = None
-    """The Hetzner location of the new machines, such as ``fsn1``. Default: that of the old machines."""
+    """The Hetzner location of the new machines, such as ``fsn1``. Default: the old one, or a neighbor with stock."""
     server_type: str | None = None
     """The Hetzner server type of the new machines. Default: that of the old machines."""
     image: str | None = None
     """The operating system image of the new machines. Default: that of the old machines."""
-    alternatives: list[AlternativeConfig] = []
-    """Tried in order if the server type is sold out. All must have the same CPU architecture."""
     allow_other_architecture: bool = False
     """Accepts machines with another CPU architecture than the backup's. Every image must exist for the new one."""
     servers: list[str | Server] = []
@@ -486,10 +468,7 @@ class Target(Model):
     network: str | None = None
     """The name of the private network for the new machines. A rehearsal gets a new one with the same range."""
     open_ports: list[Annotated[str, Field(pattern=r"^\d{1,5}(-\d{1,5})?/(tcp|udp)$")]] = []
-    """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for machines without one.
-
-    The SSH port is also opened beside an inherited firewall that blocks it.
-    """
+    """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for machines without one."""
     dns: list[Annotated[str, Field(pattern=r"^(\*\.)?[a-z0-9_][a-z0-9_.-]*[a-z0-9]$")]] = []
     """Names to point at the new cluster although no backup has followed them to the old one. Others move anyway."""
     dns_command: list[str] = []

@@ -15,6 +15,7 @@ from drkit.common.findings import Finding, Severity
 from drkit.config.loader import load_config, update_config
 from drkit.restore.rehearsal.forecast import forecast_rebuild
 from drkit.setup.dialog import Dialog
+from drkit.target.infrastructure import HETZNER
 from drkit.vault.site import open_site
 
 _SUBJECT = "rehearsal"
@@ -53,10 +54,14 @@ def offer_rehearsals(file: Path, budget: float | None, dialog: Dialog) -> Iterat
 
 def _offer(file: Path, target: str, budget: float | None, dialog: Dialog) -> Iterator[Finding]:
     with dialog.working() as progress, progress.task("price", step="asking for the price of a rehearsal"):
-        price = forecast_rebuild(open_site(file), target, progress).price
+        forecast = forecast_rebuild(open_site(file), target, progress)
 
+    price = forecast.price
     message = f"a rehearsal on new machines costs {price.format(price.amount)} for each started hour"
     yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
+
+    if load_config(file).targets[target].provider == HETZNER:
+        yield _explain_limit(forecast.machines)
 
     if budget is None:
         suggested = max(1, math.ceil(price.amount * _SUGGESTED_HOURS))
@@ -72,3 +77,13 @@ def _offer(file: Path, target: str, budget: float | None, dialog: Dialog) -> Ite
     if budget:
         message = f"added: rehearsals for up to {price.format(budget)} a month"
         yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
+
+
+def _explain_limit(machines: int) -> Finding:
+    """Hetzner's API does not show an account's limits. A new account may have one of five servers."""
+    return Finding(
+        severity=Severity.NOTE,
+        subject=_SUBJECT,
+        message=f"your Hetzner account needs room for as many servers again as the cluster has: {machines} more",
+        hint="compare that with Limits in Hetzner's console, and ask for an increase now: it can take days",
+    )

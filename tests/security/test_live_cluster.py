@@ -169,4 +169,4 @@ def test_an_additional_server_gets_the_firewall_of_its_peers(api: HetznerStandIn
         image="debian-13",
         location="nbg1",
     )
-    assert [server.firewalls for server in desired.servers] == [("k3s-fw",)] * 4
+    assert [server.firewalls for server in desired.servers] == [("k3s-fw", "drkit-617454-ssh")] * 4

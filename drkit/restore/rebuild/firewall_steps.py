@@ -26,6 +26,7 @@ from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import hetzner_resources
 from drkit.common.errors import ConfigurationError, RestoreFailed
+from drkit.common.findings import Finding, Severity
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated, printable
 from drkit.common.waiting import poll
@@ -39,8 +40,7 @@ from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import StepResult
 from drkit.target.infrastructure import HETZNER, Infrastructure, machine_target
-from drkit.target.machines import NETWORK_STEP_ID, TargetMachines, ip_family, target_ssh_settings, with_ssh_settings
-from drkit.target.providers.base import SSH_PORT
+from drkit.target.machines import NETWORK_STEP_ID, TargetMachines, ip_family, with_ssh_settings
 from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit.target.providers.resource_planner import OwnFirewallPlan, plan_own_firewall
 
@@ -84,7 +84,8 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
     # A repair gives a machine the firewalls of the old one, or none, if the backup has recorded that.
     if not (draft.survey.repair and hetzner_resources(draft.topology, "servers")):
         _warn_of_own_firewall(draft, has_local_firewall=has_local_firewall)
-    _require_open_ssh_port(draft)
+    if hetzner_resources(draft.topology, "firewalls"):
+        draft.add(RestorePhase.HANDOVER, NarrowSshFirewall())
 
     ready = list(marked.values())
     if has_local_firewall:
@@ -94,18 +95,6 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
     # A resumed restore repeats the network step, which creates drkit's own firewall, but not the steps in between.
     # So the update has to wait for the network step directly.
     return [draft.add(RestorePhase.NODES, UpdateFirewalls(), NETWORK_STEP_ID, *ready)]
-
-
-def _require_open_ssh_port(draft: PlanDraft) -> None:
-    """Name a firewall that would shut drkit out. The old nodes were then reached through a VPN or a private network."""
-    port = target_ssh_settings(draft.target, draft.config.cluster.ssh).port or SSH_PORT
-    blocked = _preview_own_firewall(draft).without_ssh
-
-    if blocked and f"{port}/tcp" not in draft.target.open_ports:
-        draft.require_by_hand(
-            f"open SSH port {port} in the Hetzner firewall of {join_truncated(blocked, _MAX_NAMES)}",
-            f"to let drkit open it on the new machines, set targets.{draft.request.target}.open_ports: [{port}/tcp]",
-        )
 
 
 def _warn_of_ipv6(draft: PlanDraft) -> None:
@@ -121,7 +110,7 @@ def _warn_of_ipv6(draft: PlanDraft) -> None:
 
 def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None:
     """Tell the user which machines end up with drkit's own firewall."""
-    unprotected, ports, _ = _preview_own_firewall(draft)
+    unprotected, ports = _preview_own_firewall(draft)
     if has_local_firewall:
         etcd_machines = [member.name for member in draft.etcd_members if member.role == "etcd"]
         unprotected = [name for name in etcd_machines if name in unprotected]
@@ -138,6 +127,9 @@ def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None
         f"drkit creates a firewall for {names}, because {reason}: it admits the nodes, and from anywhere"
         f" {', '.join(ports)}; list further ports, such as the API's for kubectl, in {section}.open_ports"
     )
+
+    if closed := [port for port in draft.topology.get("published_ports", ()) if port not in ports]:
+        draft.warn(f"that firewall closes {', '.join(closed)}, which the cluster publishes; see {section}.open_ports")
 
     if not has_local_firewall:
         for port in _blocked_health_ports(draft, ports):
@@ -278,11 +270,11 @@ class StartLocalFirewall(MachineStep):
 
     def run(self, call: StepCall) -> None:
         node = self.node(call)
-        client, _client_port, _host, port = install_k3s.run_script(node, 'echo "$SSH_CONNECTION"').split()
+        client, port = _read_ssh_connection(node)
 
         archived = _firewall_files(call)
-        files = keep_ssh_open(archived, client, int(port))
-        ipv6_unit = NodeFile(local_firewall.render_ipv6_unit(int(port)).encode(), 0o644)
+        files = keep_ssh_open(archived, client, port)
+        ipv6_unit = NodeFile(local_firewall.render_ipv6_unit(port).encode(), 0o644)
         packed = install_k3s.pack_files({**files, f"/etc/systemd/system/{local_firewall.IPV6_UNIT}": ipv6_unit})
         install_k3s.run_script(node, install_k3s.UNPACK_SCRIPT, stdin=packed)
 
@@ -295,6 +287,12 @@ class StartLocalFirewall(MachineStep):
 
         if _local_firewall_works(call):
             install_k3s.run_script(node, _setup_command(), deadline=_SETUP_SECONDS)
+
+
+def _read_ssh_connection(node: Node) -> tuple[str, int]:
+    """Return the address that drkit's connection comes from, as the node sees it, and the port that it leads to."""
+    client, _client_port, _host, port = install_k3s.run_script(node, 'echo "$SSH_CONNECTION"').split()
+    return client, int(port)
 
 
 def _setup_command() -> str:
@@ -350,10 +348,8 @@ class UpdateFirewalls(Step):
     always_run = True
 
     def run(self, call: StepCall) -> None:
-        infrastructure = call.context.shared(Infrastructure)
-        provider = infrastructure.provider
-        desired = infrastructure.desired
-        assert isinstance(provider, HetznerProvider)  # noqa: S101 - planned for no other provider
+        provider = _hetzner(call)
+        desired = call.context.shared(Infrastructure).desired
 
         if _local_firewall_works(call):
             _log.info("taking drkit's own firewall off the nodes: the local firewall runs on all of them")
@@ -361,3 +357,36 @@ class UpdateFirewalls(Step):
 
         for name in provider.admit_new_servers(desired):
             call.note(f"firewall {name}: its rules name the new machines, and no machine that was deleted")
+
+
+class NarrowSshFirewall(Step):
+    """Leaves SSH as closed as the inherited firewalls have it, except for this machine, which makes the next backup."""
+
+    action = "ssh-firewall"
+    title = "close the SSH port again, as far as the old firewalls did"
+    category = StepCategory.MACHINES
+    always_run = True
+
+    def run(self, call: StepCall) -> StepResult:
+        machines = call.context.shared(TargetMachines)
+        desired = call.context.shared(Infrastructure).desired
+
+        public = [name for name, created in machines.created.items() if created.server.public]
+        connections = [_read_ssh_connection(machines.node(name)) for name in public]
+        clients = sorted({client for client, _port in connections})
+
+        still_admitted = _hetzner(call).narrow_ssh_firewall(desired, clients)
+        if not still_admitted:
+            return StepResult()
+
+        message = (
+            f"drkit's firewall at Hetzner admits SSH from {', '.join(still_admitted)}, which your own do not:"
+            " delete it once the backups reach the nodes in your usual way"
+        )
+        return StepResult(tasks=(Finding(severity=Severity.NOTE, message=message),))
+
+
+def _hetzner(call: StepCall) -> HetznerProvider:
+    provider = call.context.shared(Infrastructure).provider
+    assert isinstance(provider, HetznerProvider)  # noqa: S101 - these steps are planned for no other provider
+    return provider

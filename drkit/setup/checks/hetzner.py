@@ -132,7 +132,7 @@ def _check_availability(config: Config, name: str, topology: NewestTopology) -> 
     with parsing_responses():
         warnings = [*warnings, *preflight_warnings(api, desired)]
     if warnings:
-        hint = f"review server_type, image, location and alternatives of {section}"
+        hint = f"review server_type, image and location of {section}"
         return warning("\n".join(warnings), hint)
 
     orders = {f"{server.server_type} with {server.image} in {server.location}" for server in desired.servers}

@@ -46,6 +46,7 @@ from drkit.sources.interfaces.source import SourceStream
 from drkit.sources.k3s.details import TopologyDetails
 from drkit.sources.k3s.host.record import inspect_host
 from drkit.sources.k3s.pinned_workloads import find_pinned_workloads
+from drkit.sources.k3s.published_ports import find_published_ports
 from drkit.sources.k3s.sealed_stores import find_sealed_stores
 from drkit.sources.volumes.storage_classes import definition_of
 from drkit.target.providers.hetzner import project
@@ -155,9 +156,13 @@ class TopologySource:
                 topology["pinned_workloads"] = pinned
 
             pods = cluster.existing()
+            services = cluster.objects(ServiceView.resource)
+            if ports := find_published_ports(services, pods):
+                topology["published_ports"] = ports
+
             return TrafficObjects(
                 routes=read_routes(self.kube),
-                services=cluster.objects(ServiceView.resource),
+                services=services,
                 ready_pods=[pod for pod in pods if fields.has_condition(pod, "Ready")],
                 connectors=find_tunnel_connectors(pods, cluster),
             )

@@ -55,7 +55,7 @@ class Provider(Protocol):
 
     All calls raise:
         ProviderFailed: the provider rejects a request or times out.
-        ConfigurationError: the request is impossible, such as an alternative with another architecture.
+        ConfigurationError: the request is impossible, such as an unknown location.
     """
 
     @property
@@ -163,7 +163,7 @@ class Provider(Protocol):
         ...
 
     def hourly_price(self, desired: DesiredResources, volume_gb: float) -> HourlyPrice:
-        """Return what the machines cost at most, together with new volumes of this total size. Changes nothing."""
+        """Return what the machines would cost now, together with new volumes of this total size. Changes nothing."""
         ...
 
 
@@ -193,7 +193,6 @@ class DesiredResources:
 
     Attributes:
         restore_id: stored as a label on every created resource.
-        alternatives: what to order if a machine's type is sold out, in the order of preference.
         replace: whether new machines take over the names of ``old_servers``, which are powered off and renamed but
             never deleted.
         keeps_other_nodes: whether the machines replace only some nodes of a cluster, whose others keep their traffic.
@@ -214,7 +213,6 @@ class DesiredResources:
     placement_groups: tuple[str, ...] = ()
     balancers: tuple[DesiredLoadBalancer, ...] = ()
     floating_ips: tuple[DesiredFloatingIp, ...] = ()
-    alternatives: tuple[MachineFallback, ...] = ()
     old_servers: tuple[OldMachine, ...] = ()
     _: KW_ONLY
     replace: bool = False
@@ -244,7 +242,10 @@ class DesiredMachine:
         node_name: the name of the node that the machine replaces, such as ``k3s-w1``.
         role: ``SERVER`` or ``AGENT`` for a node, or ``ETCD`` for a member of an external etcd.
         firewalls: names of firewalls in ``DesiredResources.firewalls``.
-        primary_addresses: names of the old machine's Primary IPs to take over.
+        recorded_size: that of ``server_type``, if the backup has it.
+        is_bound_to_location: whether no other location may stand in if this one is sold out.
+        primary_addresses: names of the old machine's Primary IPs. Only ``replace`` takes them from that machine.
+        reverse_names: the old machine's own reverse DNS names, by IP version.
         private_address: the old machine's address in the private network to take over; empty for any.
         old_addresses: the old machine's public addresses according to the provider.
         swap: bytes of swap space.
@@ -264,7 +265,10 @@ class DesiredMachine:
     _: KW_ONLY
     public_ipv4: bool = True
     public_ipv6: bool = True
+    recorded_size: MachineSize | None = None
+    is_bound_to_location: bool = False
     primary_addresses: tuple[str, ...] = ()
+    reverse_names: Mapping[int, str] = field(default_factory=dict)
     private_address: str = ""
     old_addresses: tuple[str, ...] = ()
     swap: int = 0
@@ -272,12 +276,12 @@ class DesiredMachine:
     sudo_users: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
-class MachineFallback:
-    """A fallback for a sold-out server type: another type, another location, or both. None changes nothing."""
+class MachineSize(NamedTuple):
+    """What a server type has. ``architecture`` is ``x86`` or ``arm``."""
 
-    server_type: str | None = None
-    location: str | None = None
+    architecture: str
+    memory_gb: float
+    disk_gb: float
 
 
 @dataclass(frozen=True)

@@ -38,13 +38,14 @@ from drkit.target.providers.base import (
     DesiredMachine,
     DesiredNetwork,
     DesiredResources,
-    MachineFallback,
+    MachineSize,
     OldMachine,
     OldResource,
     SshKey,
 )
 from drkit.target.providers.hetzner import firewall_rules, old_servers, project
 from drkit.target.providers.hetzner.shared_resources import describe_network
+from drkit.target.providers.hetzner.ssh_firewall import with_ssh_firewall
 from drkit.target.providers.plugins import default_balancer, find_plugin
 
 _log = logging.getLogger(__name__)
@@ -66,12 +67,10 @@ class OwnFirewallPlan(NamedTuple):
     Attributes:
         nodes: names of the machines with a public address that inherit no Hetzner firewall from the backup.
         ports: the ports that are open to everyone, such as ``443/tcp``.
-        without_ssh: names of the machines whose inherited firewalls block the SSH port.
     """
 
     nodes: list[str]
     ports: list[str]
-    without_ssh: Sequence[str] = ()
 
 
 def plan_resources(
@@ -102,14 +101,14 @@ def plan_resources(
     planner = _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace)
     desired = planner.plan(keys)
     if keeps_other_nodes:
-        return planner.beside_other_nodes(desired)
+        return with_ssh_firewall(planner.beside_other_nodes(desired))
 
     # The firewall that an earlier restore has created lists every machine of that cluster. The new cluster gets a
     # separate one: a firewall has no room for two large clusters, and the old addresses would stay in it.
     from_earlier_restores = [
         name for name in _firewalls_naming_old_machines(desired) if firewall_rules.is_own_firewall(name)
     ]
-    return _with_separate_firewalls(desired, from_earlier_restores)
+    return with_ssh_firewall(_with_separate_firewalls(desired, from_earlier_restores))
 
 
 def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes: Mapping[str, str]) -> OwnFirewallPlan:
@@ -122,9 +121,7 @@ def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes:
     planner = _ResourcePlanner(
         topology, target, restore_id="plan", section="", replaced_nodes=replaced_nodes, replace=False
     )
-    return OwnFirewallPlan(
-        nodes=planner.unprotected_machines(), ports=planner.public_ports(), without_ssh=planner.machines_without_ssh()
-    )
+    return OwnFirewallPlan(nodes=planner.unprotected_machines(), ports=planner.public_ports())
 
 
 def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
@@ -147,6 +144,8 @@ def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
             firewalls=(firewall.name,),
             placement_group=None,
             public_ipv4=True,
+            primary_addresses=(),
+            reverse_names={},
         )
         for machine in desired.servers
     )
@@ -249,6 +248,7 @@ class _ResourcePlanner:
 
         self._old_nodes: Sequence[RecordedNode] = topology.get("nodes") or ()
         self._machine_facts: Mapping[str, MachineFacts] = topology.get("hosts") or {}
+        self._published_ports = topology.get("published_ports", [])
 
         # Hetzner's networks, server types and load balancers do not apply to other providers.
         self._hetzner_resources: Mapping[str, Sequence[Raw]] = {}
@@ -274,15 +274,6 @@ class _ResourcePlanner:
             for name in needing_firewall:
                 machines[name] = replace(machines[name], firewalls=(own_firewall.name,))
 
-        ssh_port = f"{self._target.ssh.port or SSH_PORT}/tcp"
-        if ssh_port in self._target.open_ports and (without_ssh := self.machines_without_ssh()):
-            # The inherited firewalls stay as they are, because other servers may be behind them.
-            opening = firewall_rules.own_firewall(self._restore_id, [ssh_port])
-            opening = replace(opening, name=f"{opening.name}-ssh")
-            firewalls.append(opening)
-            for name in without_ssh:
-                machines[name] = replace(machines[name], firewalls=(*machines[name].firewalls, opening.name))
-
         without_comments = dict.fromkeys(" ".join(key.split()[:2]) for key in keys)
         return DesiredResources(
             restore_id=self._restore_id,
@@ -293,9 +284,6 @@ class _ResourcePlanner:
             placement_groups=tuple(str(group["name"]) for group in self._recorded("placement_groups")),
             balancers=self._balancers(),
             floating_ips=tuple(self._floating_ips()),
-            alternatives=tuple(
-                MachineFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
-            ),
             old_servers=self._old_machines(),
             replace=self._replace,
             volumes=tuple(volume["id"] for volume in self._recorded("volumes")),
@@ -348,20 +336,11 @@ class _ResourcePlanner:
 
         return [machine.name for machine in self._machines if machine.is_public and not self._firewalls(machine)]
 
-    def machines_without_ssh(self) -> list[str]:
-        """Return the names of the public machines that inherit firewalls, none of which admits the SSH port."""
-        port = self._target.ssh.port or SSH_PORT
-
-        admitting = set()
-        for firewall in map(_parse_firewall, self._recorded("firewalls")):
-            if any(firewall_rules.allows_port(rule, port) for rule in firewall.rules):
-                admitting.add(firewall.name)
-
-        inherited = {machine.name: self._firewalls(machine) for machine in self._machines if machine.is_public}
-        return [name for name, firewalls in inherited.items() if firewalls and admitting.isdisjoint(firewalls)]
-
     def public_ports(self) -> list[str]:
-        """Return the ports for SSH, for the web, for load balancers without a private network, and the user's."""
+        """Return the ports for SSH, the web and public load balancers, those that are published, and the user's.
+
+        If the backup does not show the old servers, a firewall may have kept the published ports closed.
+        """
         tcp_ports = [self._target.ssh.port or SSH_PORT, *WEB_PORTS]
 
         over_public_network = [balancer for balancer in self._balancers() if not balancer.private]
@@ -370,6 +349,9 @@ class _ResourcePlanner:
                 tcp_ports.extend((service["destination_port"], service["health_check"].get("port")))
 
         ports = [f"{port}/tcp" for port in tcp_ports if port]
+        if self._recorded("servers"):
+            ports.extend(self._published_ports)
+
         ports.extend(self._target.open_ports)
         return list(dict.fromkeys(ports))
 
@@ -484,7 +466,10 @@ class _ResourcePlanner:
             placement_group=self._placement_group(old_server),
             public_ipv4=machine.has_public("ipv4"),
             public_ipv6=machine.has_public("ipv6"),
-            primary_addresses=self._primary_ips(old_server, "server") if self._replace else (),
+            recorded_size=_size_of(old_server) if server_type == recorded_type else None,
+            is_bound_to_location=bool(self._target.location or self._recorded("volumes")),
+            primary_addresses=self._primary_ips(old_server, "server"),
+            reverse_names=_reverse_names(old_server),
             old_addresses=tuple(sorted(old_public_addresses)),
             swap=facts.get("swap", 0),
             ssh_port=self._target.ssh.port,
@@ -657,6 +642,25 @@ class _ResourcePlanner:
 
     def _config_error(self, key: str, expected: str) -> ConfigurationError:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
+
+
+def _size_of(server: Raw) -> MachineSize | None:
+    server_type = fields.mapping(server, "server_type")
+    if "memory" not in server_type:
+        return None
+
+    return MachineSize(server_type["architecture"], server_type["memory"], server_type["disk"])
+
+
+def _reverse_names(server: Raw) -> dict[int, str]:
+    """Return the reverse DNS names that the owner has set. Hetzner's default has the address in it."""
+    ipv6_entries = fields.items(server, "public_net", "ipv6", "dns_ptr")
+    names = {
+        4: fields.text(server, "public_net", "ipv4", "dns_ptr"),
+        6: ipv6_entries[0]["dns_ptr"] if ipv6_entries else "",
+    }
+
+    return {version: name for version, name in names.items() if name and not name.endswith(".your-server.de")}
 
 
 def _used_addresses(floating_ip: str, old_addresses: Iterable[str]) -> tuple[str, ...]:

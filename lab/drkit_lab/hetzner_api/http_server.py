@@ -408,7 +408,7 @@ def _delete(project: SimulatedProject, collection: str, resource: Document) -> R
     return 204, None
 
 
-def _start_action(  # noqa: PLR0911 - one for each collection
+def _start_action(  # noqa: C901, PLR0911 - one for each collection
     project: SimulatedProject, collection: str, resource: Document, command: str, body: Document
 ) -> Document:
     match (collection, command):
@@ -418,9 +418,11 @@ def _start_action(  # noqa: PLR0911 - one for each collection
             return server_handlers.attach_to_network(project, resource, body)
         case ("servers", "detach_from_network"):
             return server_handlers.detach_from_network(project, resource, body)
+        case ("servers", "change_dns_ptr"):
+            return server_handlers.change_dns_ptr(project, resource, body)
         case ("load_balancers", _):
             return start_balancer_action(project, resource, command, body)
-        case ("firewalls", "set_rules" | "remove_from_resources"):
+        case ("firewalls", "set_rules" | "apply_to_resources" | "remove_from_resources"):
             return start_firewall_action(project, resource, command, body)
         case ("primary_ips", "assign" | "unassign"):
             return server_handlers.start_primary_ip_action(project, resource, command, body)

@@ -115,17 +115,26 @@ def _parse_rules(body: Document) -> list[Document]:
 
 
 def start_firewall_action(project: SimulatedProject, firewall: Document, command: str, body: Document) -> Document:
-    """Handle ``POST /firewalls/{id}/actions/set_rules`` and ``remove_from_resources``."""
+    """Handle ``POST /firewalls/{id}/actions/set_rules``, ``apply_to_resources`` and ``remove_from_resources``."""
     resource = ("firewall", firewall["id"])
 
     if command == "set_rules":
         rules = _parse_rules(body)
         action = project.start_action("set_firewall_rules", resource, effect=lambda: firewall.update(rules=rules))
+    elif command == "apply_to_resources":
+        servers = [project.get_resource("servers", entry["server"]["id"]) for entry in body["apply_to"]]
+        action = project.start_action("apply_firewall", resource, effect=lambda: _apply_firewall(firewall, servers))
     else:
         servers = [project.get_resource("servers", entry["server"]["id"]) for entry in body["remove_from"]]
         action = project.start_action("remove_firewall", resource, effect=lambda: _detach_firewall(firewall, servers))
 
     return {"actions": [action.document()]}
+
+
+def _apply_firewall(firewall: Document, servers: list[Document]) -> None:
+    for server in servers:
+        firewall["applied_to"].append({"type": "server", "server": {"id": server["id"]}})
+        server["public_net"]["firewalls"].append({"id": firewall["id"], "status": "applied"})
 
 
 def _detach_firewall(firewall: Document, servers: list[Document]) -> None:

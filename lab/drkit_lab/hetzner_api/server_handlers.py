@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -184,8 +185,27 @@ def _set_up_public_net(
 
 def _public_net_entry(primary_ip: Document) -> Document:
     # An IPv6 network has a list of reverse DNS entries, and an IPv4 address has one name.
-    reverse_dns = [] if primary_ip["type"] == "ipv6" else "static.example"
+    reverse_dns = [] if primary_ip["type"] == "ipv6" else _default_reverse_name(primary_ip["ip"])
     return {"id": primary_ip["id"], "ip": primary_ip["ip"], "blocked": False, "dns_ptr": reverse_dns}
+
+
+def _default_reverse_name(address: str) -> str:
+    return f"static.{'.'.join(reversed(address.split('.')))}.clients.your-server.de"
+
+
+def change_dns_ptr(project: SimulatedProject, server: Document, body: Document) -> Document:
+    """Handle ``POST /servers/{id}/actions/change_dns_ptr``."""
+    address = ipaddress.ip_address(body["ip"])
+    entry = server["public_net"][f"ipv{address.version}"]
+    if entry is None or address not in ipaddress.ip_network(entry["ip"], strict=False):
+        raise invalid_input("ip", "does not belong to the server")
+
+    name = body["dns_ptr"]
+    reverse_dns = [{"ip": body["ip"], "dns_ptr": name}] if isinstance(address, ipaddress.IPv6Address) else name
+
+    resource = ("server", server["id"])
+    action = project.start_action("change_dns_ptr", resource, effect=lambda: entry.update(dns_ptr=reverse_dns))
+    return {"action": action.document()}
 
 
 def _attach(

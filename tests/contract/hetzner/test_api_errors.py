@@ -100,18 +100,23 @@ def test_project_limit_is_reported_with_a_hint(api: HetznerStandIn, provider: He
     assert "higher limit" in excinfo.value.hint
 
 
-def test_alternatives_are_tried_in_order_when_sold_out(api: HetznerStandIn, provider: HetznerProvider) -> None:
-    desired = requested_resources(
-        create_old_cluster(api), alternatives=[{"location": "fsn1"}, {"server_type": "cax21", "location": "hel1"}]
-    )
+def test_sold_out_type_gives_way_to_a_substitute_whose_price_is_stated(
+    api: HetznerStandIn, provider: HetznerProvider, reporter: RecordingReporter
+) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    api.project.injected.sold_out = {("cax11", location) for location in product_catalog.ZONES} | {("cax21", "nbg1")}
+    substitute = "cax21 in fsn1, for 0.02 EUR an hour"
+    assert f"cax11 in nbg1 is sold out now; a restore uses {substitute}" in provider.check(desired)
+
     provider.ensure_shared_resources(desired)
-    api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
-    server = provider.ensure_machine(desired, desired.servers[0].name)
-    assert (server.server_type, server.location) == ("cax21", "hel1")
+    server = hetzner(api, reporter).ensure_machine(desired, desired.servers[0].name)
+
+    assert (server.server_type, server.location) == ("cax21", "fsn1")
+    assert any(substitute in warning for warning in reporter.notes)
     assert provider.ensure_machine(desired, desired.servers[0].name) == server
 
 
-def test_discontinued_server_type_needs_an_alternative(
+def test_machine_leaves_its_location_unless_the_target_names_it(
     api: HetznerStandIn, provider: HetznerProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     document = create_old_cluster(api)
@@ -120,9 +125,9 @@ def test_discontinued_server_type_needs_an_alternative(
         server_type["locations"] = [location for location in server_type["locations"] if location["name"] != "nbg1"]
     monkeypatch.setattr(product_catalog, "server_types", lambda _: types)
     with pytest.raises(ConfigurationError, match="cax11 in nbg1") as excinfo:
-        provider.check(requested_resources(document))
+        provider.check(requested_resources(document, location="nbg1"))
     assert "server_type" in excinfo.value.hint
-    desired = requested_resources(document, alternatives=[{"location": "fsn1"}])
+    desired = requested_resources(document)
     provider.check(desired)
     provider.ensure_shared_resources(desired)
     assert provider.ensure_machine(desired, desired.servers[0].name).location == "fsn1"
@@ -131,7 +136,7 @@ def test_discontinued_server_type_needs_an_alternative(
 def test_sold_out_server_type_is_retried(
     api: HetznerStandIn, provider: HetznerProvider, reporter: RecordingReporter
 ) -> None:
-    desired = requested_resources(create_old_cluster(api))
+    desired = requested_resources(create_old_cluster(api), location="nbg1")
     provider.ensure_shared_resources(desired)
     api.project.injected.faults = [RequestFault("/servers", "POST", times=2, status=412, code="resource_unavailable")]
     server = hetzner(api, reporter).ensure_machine(desired, desired.servers[0].name)
@@ -140,13 +145,13 @@ def test_sold_out_server_type_is_retried(
 
 
 def test_sold_out_error_lists_all_attempts(api: HetznerStandIn) -> None:
-    desired = requested_resources(create_old_cluster(api), alternatives=[{"location": "fsn1"}])
+    desired = requested_resources(create_old_cluster(api), location="nbg1")
     provider = hetzner(api, timeout=0.3)
     hetzner(api).ensure_shared_resources(desired)
-    api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
-    with pytest.raises(ProviderFailed, match="cax11 in nbg1, cax11 in fsn1") as excinfo:
+    api.project.injected.sold_out = {("cax11", "nbg1"), ("cax21", "nbg1")}
+    with pytest.raises(ProviderFailed, match="cax11 in nbg1, cax21 in nbg1") as excinfo:
         provider.ensure_machine(desired, desired.servers[0].name)
-    assert "alternatives" in excinfo.value.hint
+    assert "another location" in excinfo.value.hint
     assert any("sold out now" in note for note in provider.check(desired))
 
 
@@ -171,13 +176,6 @@ def test_server_that_never_starts_fails_and_can_be_destroyed(api: HetznerStandIn
     api.project.injected.failing = []
     hetzner(api).destroy(RESTORE)
     assert len(project_state(api)["servers"]) == 4
-
-
-def test_alternative_with_another_architecture_is_refused(api: HetznerStandIn, provider: HetznerProvider) -> None:
-    desired = requested_resources(create_old_cluster(api), alternatives=[{"server_type": "cx23"}])
-    with pytest.raises(ConfigurationError, match="cx23 is x86") as excinfo:
-        provider.check(desired)
-    assert "cax11, cax21" in excinfo.value.hint
 
 
 def test_wrong_token_is_reported_without_revealing_it(api: HetznerStandIn) -> None:

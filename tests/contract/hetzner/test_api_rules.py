@@ -43,28 +43,24 @@ def keep_address(api: HetznerStandIn, owner: dict[str, Any]) -> str:
     return str(address["ip"])
 
 
-@pytest.mark.parametrize(
-    ("retired", "alternatives", "expected"),
-    [
-        ("cpx21", [{"server_type": "cx33"}], "cx33"),
-        ("cpx21", [], "cpx22"),
-        ("cx22", [{"location": "fsn1"}], "cx23"),
-        ("cx22", [{"server_type": "cx32"}, {"server_type": "cpx22"}], "cpx22"),
-    ],
-)
+@pytest.mark.parametrize(("retired", "disk_gb", "expected"), [("cpx21", 80, "cpx22"), ("cx22", 40, "cx23")])
 def test_retired_type_is_replaced(
-    api: HetznerStandIn, provider: HetznerProvider, retired: str, alternatives: list[Any], expected: str
+    api: HetznerStandIn, provider: HetznerProvider, retired: str, disk_gb: int, expected: str
 ) -> None:
-    """The user's alternatives come first, then the successor; the preflight names the replacement."""
-    desired = requested_resources(create_old_cluster(api), server_type=retired, alternatives=alternatives)
+    """Hetzner still lists the first type. Only the backup knows the size of the second."""
+    document = create_old_cluster(api)
+    for server in document["hetzner"]["servers"]:
+        server["server_type"] = {"name": retired, "architecture": "x86", "memory": 4.0, "disk": disk_gb}
+    desired = requested_resources(document)
+
     assert create_first_server(provider, desired).server_type == expected
     assert f"{retired} in nbg1 can no longer be ordered; a restore uses {expected}" in " ".join(provider.check(desired))
 
 
 @pytest.mark.parametrize("code", ["invalid_input", "invalid_server_type", "unsupported_error"])
 def test_refused_type_is_skipped(api: HetznerStandIn, provider: HetznerProvider, code: str) -> None:
-    """A listed type that the API refuses gives way to an alternative, and is not waited for."""
-    desired = requested_resources(create_old_cluster(api), alternatives=[{"server_type": "cax21"}])
+    """A listed type that the API refuses gives way to a substitute, and is not waited for."""
+    desired = requested_resources(create_old_cluster(api), location="nbg1")
     fault = RequestFault("/servers", "POST", status=422, code=code, message="unsupported location for server type")
     api.project.injected.faults = [fault]
     assert create_first_server(provider, desired).server_type == "cax21"
@@ -73,10 +69,10 @@ def test_refused_type_is_skipped(api: HetznerStandIn, provider: HetznerProvider,
         provider.ensure_machine(desired, desired.servers[1].name)
 
 
-@pytest.mark.parametrize("name", ["cax11", "debian-13", "lb11"])
+@pytest.mark.parametrize("name", ["cax21", "debian-13", "lb11"])
 def test_removal_is_announced_then_refused(api: HetznerStandIn, provider: HetznerProvider, name: str) -> None:
-    """The preflight names the date of a removal, and fails after that date."""
-    desired = requested_resources(create_old_cluster(api))
+    """The preflight names the date of a removal, and fails after that date if nothing can stand in."""
+    desired = requested_resources(create_old_cluster(api), server_type="cax21")
     delete_resources(api, "load_balancers")
     api.project.injected.removals = {name: FUTURE}
     assert len([note for note in provider.check(desired) if name in note and "2099-03-01" in note]) == 1
@@ -304,3 +300,20 @@ def test_servers_are_found_by_their_ipv6_addresses(api: HetznerStandIn) -> None:
     addresses = nodes_on_public_addresses(api, "ipv6").values()
     selected = select_cluster_resources(read_project(api.token, api.endpoint), NODES, addresses)
     assert tuple(server["name"] for server in selected["servers"]) == NODES
+
+
+def test_surviving_primary_ip_and_reverse_dns_follow_the_node(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    create_old_cluster(api)
+    old = find_resource(api, "servers", "k3s-mgr")
+    old["public_net"]["ipv4"]["dns_ptr"] = "mail.docfast.dev"
+    address = keep_address(api, old)
+    document = topology(api)
+    delete_resources(api, "servers")
+
+    rehearsal = for_rehearsal(requested_resources(document, restore_id="rehearsal"), FUTURE)
+    copy = find_resource(api, "servers", create_first_server(provider, rehearsal).name)["public_net"]["ipv4"]
+    assert copy["ip"] != address
+    assert copy["dns_ptr"].endswith(".your-server.de")
+
+    new = find_resource(api, "servers", create_first_server(provider, requested_resources(document)).name)
+    assert (new["public_net"]["ipv4"]["ip"], new["public_net"]["ipv4"]["dns_ptr"]) == (address, "mail.docfast.dev")

@@ -86,24 +86,6 @@ def test_kube_hetzner_settings(api: HetznerStandIn, provider: HetznerProvider, m
     assert config["write_files"][0]["content"] == "Port 2222\n"
 
 
-def test_blocked_ssh_port_is_reported(api: HetznerStandIn, provider: HetznerProvider) -> None:
-    """The preflight warns if the firewall of the new servers would lock drkit out."""
-    document = create_old_cluster(api)
-    find_resource(api, "firewalls", "k3s-fw")["rules"][0]["port"] = "2220-2229"
-    assert "blocks SSH port 22" in " ".join(provider.check(requested_resources(document)))
-    assert "blocks" not in " ".join(provider.check(requested_resources(document, ssh={"port": 2222})))
-
-
-def test_ssh_port_is_opened_only_on_request_and_for_new_servers(api: HetznerStandIn, provider: HetznerProvider) -> None:
-    desired = requested_resources(create_old_cluster(api), ssh={"port": 2222}, open_ports=["2222/tcp"])
-
-    assert "blocks" not in " ".join(provider.check(desired))
-    server = create_first_server(provider, desired)
-
-    assert len(find_resource(api, "servers", server.name)["public_net"]["firewalls"]) == 2
-    assert [rule["port"] for rule in find_resource(api, "firewalls", "k3s-fw")["rules"]] == ["22"]
-
-
 def test_old_user_and_the_owners_settings_are_added(
     api: HetznerStandIn, provider: HetznerProvider, machines: MemoryBackend
 ) -> None:

@@ -92,10 +92,10 @@ def test_daily_check_uses_the_newest_topology(api: HetznerStandIn, tmp_path: Pat
     ("change", "status", "message"),
     [
         ({}, "ok", "can be ordered"),
-        ({"server_type": "cx22"}, "warning", "a restore uses cx23"),
+        ({"server_type": "cpx21"}, "warning", "a restore uses cpx22"),
         ({"image": "ubuntu-22.04"}, "warning", "cannot be ordered after"),
         ({"image": "debian-11"}, "error", "no image debian-11"),
-        ({"location": "ash"}, "error", "not offered"),
+        ({"location": "ash"}, "error", "nor a substitute"),
         ({"image": None}, "skipped", "no backup of the topology yet"),
     ],
 )

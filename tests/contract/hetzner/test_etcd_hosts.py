@@ -44,7 +44,7 @@ def test_host_that_is_down_during_the_backup_can_be_recreated(
                 document = json.loads(os.read(stream.fileno(), 1024**2))
 
     desired = requested_resources(document, agents=[], etcd=[host["name"]])
-    assert (desired.servers[1].server_type, desired.servers[1].firewalls) == ("cax11", ("k3s-fw",))
+    assert (desired.servers[1].server_type, desired.servers[1].firewalls) == ("cax11", ("k3s-fw", "drkit-617454-ssh"))
 
 
 def test_host_with_the_address_of_a_node_is_that_node() -> None:

@@ -103,6 +103,43 @@ def test_server_without_a_firewall_gets_one_from_its_first_second(
     assert list(resources(api, "firewalls")) == ["k3s-fw"]
 
 
+@pytest.mark.parametrize("has_seen_servers", [True, False])
+def test_published_ports_are_opened_if_they_are_known_to_have_been_open(
+    api: HetznerStandIn, provider: HetznerProvider, *, has_seen_servers: bool
+) -> None:
+    document = without_firewall(api) | {"published_ports": ["25/tcp"]}
+    if not has_seen_servers:
+        del document["hetzner"]
+    desired = requested_resources(document, server_type="cax11", image="debian-13", location="nbg1")
+
+    server, *_ = create_servers(provider, desired)
+
+    assert ("0.0.0.0/0" in admitted(api, server.name, 25)) == has_seen_servers
+
+
+def test_restore_reaches_its_servers_behind_any_firewall_and_closes_it_again(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    create_old_cluster(api)
+    resources(api, "firewalls")["k3s-fw"]["rules"][0]["source_ips"] = [ADMIN]
+    desired = requested_resources(topology(api))
+    stranger = "203.0.113.99"
+
+    server, *_ = create_servers(provider, desired)
+    assert "0.0.0.0/0" in admitted(api, server.name, 22)
+    assert admitted(api, "k3s-mgr", 22) == {ADMIN}
+
+    assert provider.narrow_ssh_firewall(desired, [stranger]) == [stranger]
+    assert admitted(api, server.name, 22) == {ADMIN, f"{stranger}/32"}
+
+    for _ in range(2):  # a resumed restore opens it again, whether it was narrowed or deleted
+        provider.ensure_shared_resources(desired)
+        assert "0.0.0.0/0" in admitted(api, server.name, 22)
+
+        assert provider.narrow_ssh_firewall(desired, [ADMIN.removesuffix("/32")]) == []
+        assert list(resources(api, "firewalls")) == ["k3s-fw"]
+
+
 def test_resumed_restore_opens_further_ports_and_keeps_manual_changes(
     api: HetznerStandIn, provider: HetznerProvider
 ) -> None:

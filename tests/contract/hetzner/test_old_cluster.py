@@ -45,6 +45,7 @@ def test_existing_resources_are_adopted(
         "k3s-fw": ADOPTED,
         "k3s-spread": ADOPTED,
         f"drkit-{naming.short_id(RESTORE)}": CREATED,
+        f"drkit-{naming.short_id(RESTORE)}-ssh": CREATED,
     }
 
     for server in desired.servers:
@@ -70,6 +71,7 @@ def test_missing_resources_are_recreated_identically(api: HetznerStandIn, provid
     for planned in desired.servers:
         provider.ensure_machine(desired, planned.name)
     provider.ensure_load_balancers(desired)
+    provider.narrow_ssh_firewall(desired, ["198.51.100.7"])
 
     for collection, keys in (
         ("networks", ("name", "ip_range", "subnets", "routes")),

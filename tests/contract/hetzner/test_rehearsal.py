@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.clock import format_timestamp
-from drkit.common.errors import ProviderFailed
+from drkit.common.errors import ConfigurationError
 from drkit.common.state_files import Journal
 from drkit.config.loader import load_config
 from drkit.config.model import Config
@@ -22,7 +22,7 @@ from drkit.restore.rehearsals import reap_restores, reap_target, rehearsing
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.target.providers import naming
-from drkit.target.providers.base import REMOVED, RETAINED, DesiredResources, MachineFallback
+from drkit.target.providers.base import REMOVED, RETAINED, DesiredResources
 from drkit.target.providers.hetzner.project import read_project
 from drkit.target.providers.hetzner.provider import HetznerProvider
 from drkit.target.providers.resource_planner import for_rehearsal
@@ -263,7 +263,7 @@ def test_only_an_abandoned_rehearsal_is_removed_before_it_expires(
     assert project_state(api) == before
 
 
-def test_price_covers_addresses_volumes_and_the_dearest_alternative(
+def test_price_covers_addresses_volumes_and_the_substitute_that_is_in_stock(
     api: HetznerStandIn, provider: HetznerProvider
 ) -> None:
     desired = rehearsal(create_old_cluster(api), "first", NOW)
@@ -272,9 +272,9 @@ def test_price_covers_addresses_volumes_and_the_dearest_alternative(
     assert price.amount == pytest.approx(3 * (0.01 + 0.001))
     assert price.format(price.amount) == "0.04 EUR"
 
-    larger = replace(desired, alternatives=(MachineFallback(server_type="cax21"),))
-    assert provider.hourly_price(larger, volume_gb=672).amount == pytest.approx(3 * (0.02 + 0.001) + 0.05)
+    api.project.injected.sold_out = {("cax11", location) for location in ("nbg1", "fsn1", "hel1")}
+    assert provider.hourly_price(desired, volume_gb=672).amount == pytest.approx(3 * (0.02 + 0.001) + 0.05)
 
-    unknown = replace(desired, servers=(replace(desired.servers[0], server_type="cx1"),))
-    with pytest.raises(ProviderFailed, match="no price for cx1"):
+    unknown = replace(desired, servers=(replace(desired.servers[0], server_type="cx1", recorded_size=None),))
+    with pytest.raises(ConfigurationError, match="unknown server type cx1"):
         provider.hourly_price(unknown, volume_gb=0)

@@ -86,16 +86,14 @@ def test_network_mount_and_unknown_host_are_manual_steps(tmp_path: Path) -> None
     assert not plan(host_handled=["/mnt/my media", "k3s-w2"]).manual_steps
 
 
-def test_firewall_without_the_ssh_port_is_a_manual_step(tmp_path: Path) -> None:
+def test_firewall_without_the_ssh_port_is_no_manual_step(tmp_path: Path) -> None:
     server = {"id": 1, "name": "k3s-w1", "public_net": {"ipv4": {"ip": "192.0.2.1"}}}
     rule = {"direction": "in", "protocol": "tcp", "port": "2220", "source_ips": ["0.0.0.0/0"]}
     firewall = {"name": "nodes", "rules": [rule], "applied_to": [{"type": "server", "server": {"id": 1}}]}
     plan = partial(back_up(tmp_path, {}, hetzner={"servers": [server], "firewalls": [firewall]}), dns=[])
 
-    (step,) = plan().manual_steps
-    assert step.message.startswith("open SSH port 22 ")
-    assert not plan(ssh={"port": 2220}).manual_steps
-    assert not plan(open_ports=["22/tcp"]).manual_steps
+    assert not plan().manual_steps
+    assert "ssh-firewall" in {step.id for step in plan().steps}
 
 
 def test_class_on_raw_disks_is_refused_with_an_offer(tmp_path: Path) -> None:

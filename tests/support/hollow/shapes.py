@@ -103,7 +103,7 @@ SHAPES = {
     "C9": Shape(HETZNER_K3S, Storage.HETZNER, routes.ingress, Entry.BALANCER, Dns.UNKNOWN),
     "C10": Shape(HETZNER_K3S, Storage.LOCAL_PATH, None, Entry.NODE, Dns.CLOUDFLARE),
     "C11": Shape(_OWN, Storage.LOCAL_PATH, routes.traefik_route, Entry.NODE, Dns.PROXIED),
-    "C12": Shape(_OWN, Storage.LOCAL_PATH, routes.ingress, Entry.NODE, Dns.CLOUDFLARE, {"SSH closed"}, ("SSH",)),
+    "C12": Shape(_OWN, Storage.LOCAL_PATH, routes.ingress, Entry.NODE, Dns.CLOUDFLARE, {"SSH closed"}),
     "C13": Shape(_OWN, Storage.LOCAL_PATH, None, Entry.TUNNEL, Dns.PROXIED),
     "C14": Shape(_OWN, Storage.LOCAL_PATH, routes.traefik_route, Entry.NODE, Dns.HETZNER),
     "C15": Shape(

@@ -93,11 +93,12 @@ _HINTS = {
     ),
     "token_readonly": "creating Hetzner servers needs a token with read and write permission",
     "forbidden": "creating Hetzner servers needs a token with read and write permission",
-    "maintenance": "Hetzner is doing maintenance: see status.hetzner.com, and continue later with --resume",
+    "maintenance": "Hetzner is doing maintenance: see status.hetzner.com",
     "protected": "the resource is protected: if the change is intended, disable the protection in the project",
     "resource_locked": "Hetzner has locked the resource: contact its support",
     "deprecated_api_endpoint": "Hetzner has removed this part of its API: upgrade drkit",
-    LIMIT_EXCEEDED: "ask Hetzner for a higher limit (console: Limits), or delete unused resources; then --resume",
+    LIMIT_EXCEEDED: "ask Hetzner for a higher limit (console: Limits), delete unused resources,"
+    " or set the target's token to one of another account",
 }
 
 
@@ -146,7 +147,7 @@ def require_resource(resources: ResourceClient[_Model_co], name: str) -> _Model_
     """
     resource = find_by_name(resources, name)
     if resource is None:
-        raise ProviderFailed(f"the {kind_name(resources)} {name} no longer exists", "use --resume to recreate it")
+        raise ProviderFailed(f"the {kind_name(resources)} {name} no longer exists")
 
     return resource
 
@@ -333,14 +334,14 @@ class HetznerApi:
             ProviderFailed: the timeout has passed. The message states ``problem``, such as "k3s-w1 is not running".
         """
         if not poll(condition, seconds=self.timeout, interval=self.pause):
-            raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
+            raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "see status.hetzner.com")
 
     def _check_progress(self, action: BoundAction, *, deadline: float, polls: int) -> None:
         """Give up on a running action after the deadline. Until then, show its progress from time to time."""
         if time.monotonic() > deadline:
             raise ProviderFailed(
                 f"Hetzner: {action.command} is still running after {self.timeout:.0f} s ({action.progress} %)",
-                "see status.hetzner.com; continue with --resume",
+                "see status.hetzner.com",
             )
 
         if polls % _POLLS_PER_REPORT == 0:
@@ -396,7 +397,7 @@ class HetznerApi:
             except (requests.RequestException, OSError) as error:
                 failure = ProviderFailed(
                     f"Hetzner's API at {self._endpoint} does not answer: {error}",
-                    certificate_hint(error) or "check your network and status.hetzner.com, then continue with --resume",
+                    certificate_hint(error) or "check your network and status.hetzner.com",
                 )
                 failure.final = find_certificate_error(error) is not None
                 raise failure from error

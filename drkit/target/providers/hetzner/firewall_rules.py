@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 RawRule = dict[str, Any]
 """A rule as the API takes it."""
 
-_ANYWHERE = ("0.0.0.0/0", "::/0")
+ANYWHERE = ("0.0.0.0/0", "::/0")
 _SERVER_IPV6_PREFIX_LENGTH = 64
 _MAX_RANGES_PER_RULE = 100
 _MAX_DUAL_STACK_SERVERS = 100
@@ -66,9 +66,9 @@ def own_firewall(restore_id: str, ports: Iterable[str]) -> DesiredFirewall:
     rules: list[FirewallRule] = []
     for entry in dict.fromkeys(ports):
         port, protocol = entry.split("/")
-        rules.append(FirewallRule(direction="in", protocol=protocol, source_ips=list(_ANYWHERE), port=port))
+        rules.append(FirewallRule(direction="in", protocol=protocol, source_ips=list(ANYWHERE), port=port))
 
-    rules.append(FirewallRule(direction="in", protocol="icmp", source_ips=list(_ANYWHERE)))
+    rules.append(FirewallRule(direction="in", protocol="icmp", source_ips=list(ANYWHERE)))
     return DesiredFirewall(own_firewall_name(restore_id), tuple(rules))
 
 

@@ -133,7 +133,7 @@ def release_addresses(api: HetznerApi, desired: DesiredResources) -> None:
     addresses therefore leave every load balancer in the project that does not reach them through a private network.
     """
     address_names = {name for spec in desired.servers for name in spec.primary_addresses}
-    if not address_names:
+    if not (address_names and desired.replace):
         return
 
     owner_ids = {address.assignee_id for address in _primary_ips_of_servers(api, address_names)}

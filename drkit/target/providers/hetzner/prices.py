@@ -2,49 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
-
-from drkit.common.errors import ProviderFailed
-from drkit.target.providers.base import DesiredMachine, DesiredResources, HourlyPrice, MachineFallback
+from drkit.target.providers.base import DesiredResources, HourlyPrice
 from drkit.target.providers.hetzner.cloud_api import HetznerApi
+from drkit.target.providers.hetzner.server_types import fetch_catalog, hourly_prices, server_choices
 
 _HOURS_PER_MONTH = 28 * 24
 """Volumes have only a monthly price. The shortest month gives the highest price for an hour."""
 
 
 def read_hourly_price(api: HetznerApi, desired: DesiredResources, volume_gb: float) -> HourlyPrice:
-    """Return the price of the machines, their IPv4 addresses and the volumes, with VAT.
+    """Return the price of the machines that a restore would get now, their IPv4 addresses and the volumes, with VAT.
 
     Raises:
-        ProviderFailed: the request has failed, or Hetzner has no price for a machine.
+        ConfigurationError: a machine cannot be ordered.
+        ProviderFailed: a request has failed.
     """
+    catalog = fetch_catalog(api)
     pricing = api.client.request("GET", "/pricing")["pricing"]
+    address_prices = {offer["type"]: hourly_prices(offer["prices"]) for offer in pricing["primary_ips"]}
 
-    machines = sum(_machine_price(pricing, machine, desired.alternatives) for machine in desired.servers)
-    volumes = volume_gb * float(pricing["volume"]["price_per_gb_month"]["gross"]) / _HOURS_PER_MONTH
-    return HourlyPrice(amount=machines + volumes, currency=pricing["currency"])
+    amount = volume_gb * float(pricing["volume"]["price_per_gb_month"]["gross"]) / _HOURS_PER_MONTH
+    for machine in desired.servers:
+        choices = server_choices(machine, catalog)
+        choice = catalog.first_in_stock(choices) or choices[0]
 
+        amount += catalog.offers[choice].price.amount
+        if machine.public_ipv4:
+            amount += address_prices["ipv4"][choice.location]
 
-def _machine_price(
-    pricing: Mapping[str, Any], machine: DesiredMachine, alternatives: Iterable[MachineFallback]
-) -> float:
-    """Return the highest price among the machine and its alternatives, because any of them may be ordered."""
-    server_types = {offer["name"]: _by_location(offer) for offer in pricing["server_types"]}
-    addresses = {offer["type"]: _by_location(offer) for offer in pricing["primary_ips"]}
-
-    prices = []
-    for choice in (MachineFallback(), *alternatives):
-        location = choice.location or machine.location
-        offers = server_types.get(choice.server_type or machine.server_type, {})
-        if location in offers:
-            address = addresses["ipv4"][location] if machine.public_ipv4 else 0.0
-            prices.append(offers[location] + address)
-
-    if not prices:
-        raise ProviderFailed(f"Hetzner has no price for {machine.server_type} in {machine.location}", "drkit check")
-    return max(prices)
-
-
-def _by_location(offer: Mapping[str, Any]) -> dict[str, float]:
-    return {price["location"]: float(price["price_hourly"]["gross"]) for price in offer["prices"]}
+    return HourlyPrice(amount=amount, currency=pricing["currency"])

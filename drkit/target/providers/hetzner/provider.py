@@ -7,7 +7,7 @@ to use the one that exists under its name, instead of creating it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -17,7 +17,6 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.target.providers import naming
 from drkit.target.providers.base import (
-    SSH_PORT,
     DesiredFloatingIp,
     DesiredLoadBalancer,
     DesiredResources,
@@ -41,6 +40,7 @@ from drkit.target.providers.hetzner import (
     prices,
     server_types,
     servers,
+    ssh_firewall,
 )
 from drkit.target.providers.hetzner.cloud_api import (
     HetznerApi,
@@ -52,7 +52,7 @@ from drkit.target.providers.hetzner.cloud_api import (
     parsing_responses,
     require_resource,
 )
-from drkit.target.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
+from drkit.target.providers.hetzner.server_types import ServerCatalog, ServerChoice, requested_choice, server_choices
 from drkit.target.providers.hetzner.shared_resources import (
     add_routes,
     current_network,
@@ -61,7 +61,6 @@ from drkit.target.providers.hetzner.shared_resources import (
 )
 
 if TYPE_CHECKING:
-    from hcloud.firewalls import FirewallRule
     from hcloud.servers import BoundServer
 
 
@@ -110,7 +109,9 @@ class HetznerProvider:
             old_servers.release_addresses(self._api, desired)
             old_servers.detach_volumes(self._api, desired)
 
-            return tuple(ensure_shared_resources(self._api, desired))
+            resources = tuple(ensure_shared_resources(self._api, desired))
+            ssh_firewall.reopen(self._api, desired)
+            return resources
 
     def ensure_machine(self, desired: DesiredResources, name: str) -> ProvisionedMachine:
         with parsing_responses():
@@ -134,6 +135,11 @@ class HetznerProvider:
         """Take off the firewall that drkit has created for nodes without one. Members of an external etcd keep it."""
         with parsing_responses():
             firewall_rules.remove_own_firewall(self._api, desired)
+
+    def narrow_ssh_firewall(self, desired: DesiredResources, clients: Collection[str]) -> list[str]:
+        """Close SSH as far as the inherited firewalls do. Return the ``clients`` that drkit's firewall still admits."""
+        with parsing_responses():
+            return ssh_firewall.narrow(self._api, desired, clients)
 
     def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
         with parsing_responses():
@@ -299,7 +305,7 @@ def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str,
     This is the part of ``HetznerProvider.check`` that does not depend on the state of the old Hetzner servers.
 
     Raises:
-        ConfigurationError: neither the server type nor an alternative can be ordered.
+        ConfigurationError: neither the server type nor a substitute can be ordered.
         PreflightFailed: the image cannot be ordered, or the load balancer cannot serve the new servers.
         ProviderFailed: the API is unreachable or rejects a request.
     """
@@ -307,7 +313,6 @@ def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str,
         *_check_servers(api, desired),
         *_check_balancers(api, desired),
         *_check_internet_access(api, desired),
-        *_check_ssh_access(api, desired),
         *_check_vswitches(api, desired),
     ]
 
@@ -322,12 +327,11 @@ def _check_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
 
     required_images: set[tuple[str, str]] = set()
     for server in desired.servers:
-        requested = ServerChoice(server.server_type, server.location)
-        candidates = server_choices(server, desired.alternatives, catalog, zones)
-        yield from _check_server_type(requested, candidates, catalog)
+        candidates = server_choices(server, catalog, zones)
+        yield from _check_server_type(requested_choice(server), candidates, catalog)
 
         # All candidates have the same architecture.
-        required_images.add((server.image, catalog.architectures[candidates[0].server_type]))
+        required_images.add((server.image, catalog.sizes[candidates[0].server_type].architecture))
 
     for name, architecture in sorted(required_images):
         image = server_types.find_image(api, name, architecture)
@@ -343,15 +347,16 @@ def _check_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
 def _check_server_type(
     requested: ServerChoice, candidates: tuple[ServerChoice, ...], catalog: ServerCatalog
 ) -> Iterator[str]:
-    first_choice = candidates[0]
-    if first_choice != requested:
-        yield f"{requested} can no longer be ordered; a restore uses {first_choice}"
-
-    if not any(choice.server_type in catalog.available[choice.location] for choice in candidates):
+    choice = catalog.first_in_stock(candidates)
+    if choice is None:
         yield f"sold out now: {', '.join(map(str, candidates))}"
+        return
 
-    for choice in candidates:
-        yield from _warn_of_removal(str(choice), catalog.removals.get(choice))
+    if choice != requested:
+        state = "is sold out now" if requested in catalog.offers else "can no longer be ordered"
+        yield f"{requested} {state}; a restore uses {catalog.describe(choice)}"
+
+    yield from _warn_of_removal(str(choice), catalog.offers[choice].removal)
 
 
 def _warn_of_removal(subject: str, removal: datetime | None) -> Iterator[str]:
@@ -433,29 +438,6 @@ def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterat
 
     for name in without_ipv4:
         yield f"{name} has no public IPv4 and {reason}: set up a NAT gateway, or it cannot download k3s from GitHub"
-
-
-def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
-    rules_by_firewall = _effective_rules(api, desired)
-
-    for server in desired.servers:
-        if not server.firewalls:
-            continue
-
-        port = server.ssh_port or SSH_PORT
-        rules = (rule for name in server.firewalls for rule in rules_by_firewall[name])
-        if not any(firewall_rules.allows_port(rule, port) for rule in rules):
-            yield (
-                f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new machines:"
-                " open it, or set the target's ssh.port to an open port"
-            )
-
-
-def _effective_rules(api: HetznerApi, desired: DesiredResources) -> dict[str, tuple[FirewallRule, ...]]:
-    """Return the rules by firewall name. An existing firewall is adopted with its rules, not with the planned ones."""
-    planned = {firewall.name: firewall.rules for firewall in desired.firewalls}
-    existing = {str(firewall.name): tuple(firewall.rules or ()) for firewall in api.client.firewalls.get_all()}
-    return planned | existing
 
 
 def _check_vswitches(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:

@@ -1,43 +1,27 @@
 """The server types, locations and images that Hetzner offers, and the order in which to try them.
 
 A restore orders the type that the old node had, unless its target names another one. By then that type may be *sold
-out* for a while, or *retired* for good. The *alternatives* are the target's fallbacks for both cases.
+out* for a while, or *retired* for good. A *substitute* is a type with the same CPU architecture and at least as much
+memory and disk, in any location of the same network zone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import ConfigurationError
-from drkit.target.providers.base import DesiredMachine, MachineFallback
+from drkit.target.providers.base import DesiredMachine, HourlyPrice, MachineSize
 from drkit.target.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors
 
 if TYPE_CHECKING:
     from hcloud.images import BoundImage
     from hcloud.load_balancer_types import BoundLoadBalancerType
-    from hcloud.server_types import ServerTypeLocation
 
-
-_SUCCESSORS = {
-    "cx11": "cx23",
-    "cx21": "cx23",
-    "cx22": "cx23",
-    "cx31": "cx33",
-    "cx32": "cx33",
-    "cx41": "cx43",
-    "cx42": "cx43",
-    "cx51": "cx53",
-    "cx52": "cx53",
-    "cpx11": "cpx22",
-    "cpx21": "cpx22",
-    "cpx31": "cpx32",
-    "cpx41": "cpx42",
-    "cpx51": "cpx62",
-}
-"""For each retired server type, the current one of its line with at least as much memory. The API names none."""
+_MAX_GROWTH = 4
+"""A substitute has at most this many times the memory. That is two sizes more, and limits the price."""
 
 
 @dataclass(frozen=True)
@@ -51,135 +35,108 @@ class ServerChoice:
         return f"{self.server_type} in {self.location}"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
+class Offer:
+    """A choice that can be ordered, now or when it is back in stock. ``removal`` is its announced end."""
+
+    price: HourlyPrice
+    is_in_stock: bool
+    removal: datetime | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
 class ServerCatalog:
-    """The server types and locations that the provider offers.
+    """What the provider offers.
 
     Attributes:
-        architectures: the CPU architecture of each server type.
+        sizes: by server type.
         zones: the network zone of each location, such as ``eu-central`` for ``fsn1``.
-        available: the server types in stock at each location.
-        not_offered: the choices that cannot be ordered at all.
-        removals: the announced removal dates of choices that can still be ordered.
     """
 
-    architectures: Mapping[str, str]
+    sizes: Mapping[str, MachineSize]
     zones: Mapping[str, str]
-    available: Mapping[str, frozenset[str]]
-    not_offered: frozenset[ServerChoice] = frozenset()
-    removals: Mapping[ServerChoice, datetime] = field(default_factory=dict)
+    offers: Mapping[ServerChoice, Offer]
 
-    def offers(self, choice: ServerChoice) -> bool:
-        """Return whether the choice can be ordered, now or when it is back in stock."""
-        return choice.server_type in self.architectures and choice not in self.not_offered
+    def first_in_stock(self, choices: Collection[ServerChoice]) -> ServerChoice | None:
+        return next((choice for choice in choices if self.offers[choice].is_in_stock), None)
+
+    def describe(self, choice: ServerChoice) -> str:
+        """Return a text such as ``cax21 in nbg1, for 0.02 EUR an hour``."""
+        price = self.offers[choice].price
+        return f"{choice}, for {price.format(price.amount)} an hour"
+
+
+def requested_choice(server: DesiredMachine) -> ServerChoice:
+    """Return what the old node had, or what the target names."""
+    return ServerChoice(server.server_type, server.location)
 
 
 def server_choices(
-    server: DesiredMachine,
-    alternatives: Sequence[MachineFallback],
-    catalog: ServerCatalog,
-    zones: Iterable[str] | None = None,
+    server: DesiredMachine, catalog: ServerCatalog, zones: Collection[str] | None = None
 ) -> tuple[ServerChoice, ...]:
-    """Return the choices to try: the requested one, its alternatives, then successors of retired types.
-
-    Choices that cannot be ordered at all are left out. Those that are only sold out stay. The result is never empty.
+    """Return the choices to try: the requested one unless it is retired, then its substitutes from the cheapest on.
 
     Args:
         zones: the network zones of the server's network, or None if it has no network.
 
     Raises:
-        ConfigurationError: no choice is offered, or one is unknown, lies outside ``zones`` or has another CPU
-            architecture, on which the restored images and programs would not run.
+        ConfigurationError: the type or location is unknown or lies outside ``zones``, or no choice is left.
     """
-    configured = _configured_choices(server, alternatives)
-    successors = _find_successors(configured, catalog)
+    requested = requested_choice(server)
+    size = _require_size(server, catalog)
+    zone = _require_zone(server, catalog, zones)
 
-    # A retired type may be missing from the catalog, so its successor is validated in its place.
-    to_validate = [successors.get(choice, choice) for choice in configured]
-    allowed_zones = None if zones is None else set(zones)
-    architecture = _validate_choices(to_validate, server, catalog, allowed_zones)
+    def is_substitute(choice: ServerChoice) -> bool:
+        has_moved = choice.location != server.location
+        if catalog.zones[choice.location] != zone or (has_moved and server.is_bound_to_location):
+            return False
+        return _can_replace(catalog.sizes[choice.server_type], size)
 
-    candidates = dict.fromkeys([*configured, *successors.values()])
-    offered = tuple(choice for choice in candidates if catalog.offers(choice))
-    if not offered:
+    def preference(choice: ServerChoice) -> tuple[bool, bool, float, bool]:
+        has_moved = choice.location != server.location
+        loses_address = has_moved and bool(server.primary_addresses)
+        return choice != requested, loses_address, catalog.offers[choice].price.amount, has_moved
+
+    choices = sorted(filter(is_substitute, catalog.offers), key=preference)
+    if not choices:
         raise ConfigurationError(
-            f"{server.name}: not offered by the provider: {', '.join(map(str, configured))}",
-            f"set server_type or location of the target; {architecture} types: {_list_types(catalog, architecture)}",
+            f"{server.name}: Hetzner offers neither {requested} nor a substitute",
+            "set server_type or location of the target to one from: hcloud server-type list",
         )
 
-    return offered
+    return tuple(choices)
 
 
-def _configured_choices(server: DesiredMachine, alternatives: Sequence[MachineFallback]) -> list[ServerChoice]:
-    """Return the requested choice, then its alternatives. What an alternative leaves out stays as requested."""
-    choices = [ServerChoice(server.server_type, server.location)]
-
-    for alternative in alternatives:
-        choice = ServerChoice(alternative.server_type or server.server_type, alternative.location or server.location)
-        if choice not in choices:
-            choices.append(choice)
-
-    return choices
+def _can_replace(substitute: MachineSize, original: MachineSize) -> bool:
+    has_enough = substitute.memory_gb >= original.memory_gb and substitute.disk_gb >= original.disk_gb
+    is_oversized = substitute.memory_gb > original.memory_gb * _MAX_GROWTH
+    return substitute.architecture == original.architecture and has_enough and not is_oversized
 
 
-def _find_successors(choices: Iterable[ServerChoice], catalog: ServerCatalog) -> dict[ServerChoice, ServerChoice]:
-    """Map each choice that is no longer offered to its successor in the same location, if there is one."""
-    successors: dict[ServerChoice, ServerChoice] = {}
+def _require_size(server: DesiredMachine, catalog: ServerCatalog) -> MachineSize:
+    """Return the size of the requested type. Only the backup has it if Hetzner no longer lists the type."""
+    size = catalog.sizes.get(server.server_type, server.recorded_size)
+    if size is None:
+        hint = f"set server_type of the target; available: {', '.join(sorted(catalog.sizes))}"
+        raise ConfigurationError(f"{server.name}: unknown server type {server.server_type}", hint)
 
-    for choice in choices:
-        if catalog.offers(choice):
-            continue
-
-        successor_type = _SUCCESSORS.get(choice.server_type)
-        if successor_type is not None and successor_type in catalog.architectures:
-            successors[choice] = ServerChoice(successor_type, choice.location)
-
-    return successors
+    return size
 
 
-def _validate_choices(
-    choices: Sequence[ServerChoice], server: DesiredMachine, catalog: ServerCatalog, zones: set[str] | None
-) -> str:
-    """Require that all choices are valid and have the same CPU architecture, and return that architecture."""
-    first, *alternatives = choices
-    _validate_choice(first, server.name, catalog, zones)
-    required = catalog.architectures[first.server_type]
+def _require_zone(server: DesiredMachine, catalog: ServerCatalog, zones: Collection[str] | None) -> str:
+    zone = catalog.zones.get(server.location)
+    if zone is None:
+        hint = f"available: {', '.join(sorted(catalog.zones))}"
+        raise ConfigurationError(f"{server.name}: unknown location {server.location}", hint)
 
-    for choice in alternatives:
-        _validate_choice(choice, server.name, catalog, zones)
-
-        architecture = catalog.architectures[choice.server_type]
-        if architecture != required:
-            raise ConfigurationError(
-                f"{server.name}: {choice.server_type} is {architecture}, and {server.server_type} is {required}:"
-                " an alternative must not change the CPU architecture",
-                f"use {required} server types: {_list_types(catalog, required)}",
-            )
-
-    return required
-
-
-def _validate_choice(choice: ServerChoice, name: str, catalog: ServerCatalog, zones: set[str] | None) -> None:
-    if choice.server_type not in catalog.architectures:
-        type_names = ", ".join(sorted(catalog.architectures))
-        hint = f"set server_type of the target; available: {type_names}"
-        raise ConfigurationError(f"{name}: unknown server type {choice.server_type}", hint)
-
-    if choice.location not in catalog.zones:
-        location_names = ", ".join(sorted(catalog.zones))
-        raise ConfigurationError(f"{name}: unknown location {choice.location}", f"available: {location_names}")
-
-    zone = catalog.zones[choice.location]
     if zones is not None and zone not in zones:
-        zone_names = ", ".join(sorted(zones)) or "none"
         raise ConfigurationError(
-            f"{name}: {choice.location} is in the network zone {zone}, and the network has subnets in {zone_names}",
+            f"{server.name}: {server.location} is in the network zone {zone},"
+            f" and the network has subnets in {', '.join(sorted(zones)) or 'none'}",
             "choose a location of that zone, or add a subnet to the network",
         )
 
-
-def _list_types(catalog: ServerCatalog, architecture: str) -> str:
-    return ", ".join(sorted(name for name, actual in catalog.architectures.items() if actual == architecture))
+    return zone
 
 
 def fetch_catalog(api: HetznerApi) -> ServerCatalog:
@@ -188,36 +145,33 @@ def fetch_catalog(api: HetznerApi) -> ServerCatalog:
     Raises:
         ProviderFailed: the API is unreachable or rejects a request.
     """
-    server_types = api.client.server_types.get_all()
-    architectures = {str(server_type.name): str(server_type.architecture) for server_type in server_types}
+    currency = api.client.request("GET", "/pricing")["pricing"]["currency"]
     zones = {str(location.name): str(location.network_zone) for location in api.client.locations.get_all()}
 
-    offers: dict[ServerChoice, ServerTypeLocation] = {}
-    removals: dict[ServerChoice, datetime] = {}
-    for server_type in server_types:
+    sizes = {}
+    offers = {}
+    for server_type in api.client.server_types.get_all():
+        name = str(server_type.name)
+        sizes[name] = MachineSize(str(server_type.architecture), server_type.memory or 0, server_type.disk or 0)
+        prices = hourly_prices(server_type.prices or [])
+
         for offer in server_type.locations or ():
+            location = str(offer.location.name)
             removal = offer.deprecation.unavailable_after if offer.deprecation else None
-            if _is_past(removal):
+            if _is_past(removal) or location not in prices:
                 continue  # Hetzner keeps listing a type where it can no longer be ordered
 
-            choice = ServerChoice(str(server_type.name), str(offer.location.name))
-            offers[choice] = offer
-            if removal is not None:
-                removals[choice] = removal
+            price = HourlyPrice(amount=prices[location], currency=currency)
+            offers[ServerChoice(name, location)] = Offer(
+                price=price, is_in_stock=bool(offer.available), removal=removal
+            )
 
-    in_stock = [choice for choice, offer in offers.items() if offer.available]
-    available: dict[str, frozenset[str]] = {}
-    for location in zones:
-        available[location] = frozenset(choice.server_type for choice in in_stock if choice.location == location)
+    return ServerCatalog(sizes=sizes, zones=zones, offers=offers)
 
-    all_choices = frozenset(ServerChoice(name, location) for name in architectures for location in zones)
-    return ServerCatalog(
-        architectures=architectures,
-        zones=zones,
-        available=available,
-        not_offered=all_choices.difference(offers),
-        removals=removals,
-    )
+
+def hourly_prices(prices: Collection[Mapping[str, Any]]) -> dict[str, float]:
+    """Return the price with VAT in each location, given the API's list of ``prices``."""
+    return {price["location"]: float(price["price_hourly"]["gross"]) for price in prices}
 
 
 def find_image(api: HetznerApi, name: str, architecture: str) -> BoundImage | None:

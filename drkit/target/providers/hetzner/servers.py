@@ -1,8 +1,8 @@
-"""The new Hetzner servers of a restore: creation with fallbacks, adoption, addresses and host keys.
+"""The new Hetzner servers of a restore: creation with substitutes, adoption, addresses and host keys.
 
 drkit works around three ways in which an order can fail:
 
-- The server type is sold out in the location. The other choices are tried, and then all again until the timeout.
+- The server type is sold out in the location. Its substitutes are tried, and then all again until the timeout.
 - Hetzner does not offer the type there. That choice is dropped.
 - Hetzner accepts the order, but the creation fails. The broken server is deleted and ordered again.
 
@@ -33,7 +33,7 @@ from drkit.target.providers.hetzner.cloud_api import (
     labels_of,
     require_resource,
 )
-from drkit.target.providers.hetzner.server_types import ServerChoice, server_choices
+from drkit.target.providers.hetzner.server_types import ServerChoice, requested_choice, server_choices
 from drkit.target.providers.hetzner.shared_resources import (
     created_servers,
     current_network,
@@ -109,7 +109,7 @@ def ensure_machine(api: HetznerApi, lookups: SharedLookups, desired: DesiredReso
                 api.wait_for_actions(existing.get_actions(status=["running"]))
 
             _take_private_address(api, desired, desired.server(name))
-            return _wait_until_running(api, name)
+            server = _wait_until_running(api, name)
         except ProviderFailed as error:
             # Only a failed creation is repeated. The next call of _adopt deletes what it has left behind.
             leftover = find_by_name(api.client.servers, name)
@@ -117,6 +117,9 @@ def ensure_machine(api: HetznerApi, lookups: SharedLookups, desired: DesiredReso
                 raise
 
             api.reporter.note(f"{name}: {error.message}; creating it again")
+        else:
+            _set_reverse_names(api, server, desired.server(name))
+            return server
 
     raise AssertionError  # the loop returns or raises
 
@@ -147,20 +150,22 @@ def _create(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, 
     """Create the Hetzner server with the first type and location in stock, retrying until the timeout."""
     catalog = lookups.get("catalog", lambda: server_types.fetch_catalog(api))
     zones = lookups.get("zones", lambda: network_zones(api, desired))
-    candidates = list(server_choices(spec, desired.alternatives, catalog, zones))
+    candidates = list(server_choices(spec, catalog, zones))
     order = _prepare_order(api, lookups, desired, spec)
 
     # Even a short timeout leaves room for about ten rounds, unless that is faster than the API is polled.
     interval = min(_SOLD_OUT_RETRY_SECONDS, max(api.pause, api.timeout / 10))
-    wait_for(
+    choice = wait_for(
         f"the Hetzner server {spec.name}",
         partial(_try_candidates, api, order, candidates),
         seconds=api.timeout,
         interval=interval,
         error=partial(ProviderFailed, code="resource_unavailable"),
-        hint="add fallbacks of the same architecture to the target's alternatives:"
-        " [{location: fsn1}, {server_type: cax21}], then --resume",
+        hint="try again later, or set another location or server_type in the target: drkit runbook machine-unavailable",
     )
+
+    if choice != requested_choice(spec):
+        api.reporter.warn(f"{spec.name}: {requested_choice(spec)} is not available; ordered {catalog.describe(choice)}")
 
 
 def _prepare_order(
@@ -200,8 +205,8 @@ def _shared_options(api: HetznerApi, desired: DesiredResources, spec: DesiredMac
     }
 
 
-def _try_candidates(api: HetznerApi, order: _ServerOrder, candidates: list[ServerChoice]) -> None:
-    """Order each candidate in turn until one is created. Remove from the list those that Hetzner does not offer.
+def _try_candidates(api: HetznerApi, order: _ServerOrder, candidates: list[ServerChoice]) -> ServerChoice:
+    """Return the first candidate that Hetzner creates. Remove from the list those that it does not offer.
 
     Raises:
         NotReady: all remaining candidates are sold out. ``wait_for`` then calls this again with the same list.
@@ -211,14 +216,14 @@ def _try_candidates(api: HetznerApi, order: _ServerOrder, candidates: list[Serve
     for choice in tuple(candidates):
         try:
             if _try_create(api, order, choice):
-                return
+                return choice
         except ProviderFailed as error:
             if not _is_not_offered(error):
                 raise
 
             candidates.remove(choice)
             if not candidates:
-                error.hint = "set another server_type, location or alternatives in the target, then --resume"
+                error.hint = "set another server_type or location in the target"
                 raise
 
             api.reporter.note(f"{name}: skipping {choice}: {error.message}")
@@ -319,6 +324,19 @@ def _wait_until_running(api: HetznerApi, name: str) -> BoundServer:
         api.wait_until(f"{name} is not running", is_running)
 
     return server
+
+
+def _set_reverse_names(api: HetznerApi, server: BoundServer, spec: DesiredMachine) -> None:
+    """Give the new addresses the reverse DNS of the old ones. Other mail servers refuse a sender without it."""
+    for address in public_addresses(server):
+        name = spec.reverse_names.get(ipaddress.ip_address(address).version)
+        if name is None:
+            continue
+
+        try:
+            api.run_action(partial(server.change_dns_ptr, address, name))
+        except ProviderFailed as error:
+            api.reporter.warn(f"set the reverse DNS of {address} to {name} yourself: {error.message}")
 
 
 def _creation_failed(server: BoundServer) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,8 +14,8 @@ from drkit.common.errors import ConfigurationError
 from drkit.config.sections import Target
 from drkit.target.infrastructure import resources_for_plan
 from drkit.target.providers import naming
-from drkit.target.providers.base import AGENT, SERVER, DesiredMachine, DesiredResources, MachineFallback
-from drkit.target.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
+from drkit.target.providers.base import AGENT, SERVER, DesiredMachine, DesiredResources, HourlyPrice, MachineSize
+from drkit.target.providers.hetzner.server_types import Offer, ServerCatalog, ServerChoice, server_choices
 from drkit.target.providers.resource_planner import for_rehearsal, plan_resources
 from drkit_lab.hetzner_api.project_state import validate_labels
 from tests.support.partial_topology import as_topology
@@ -73,18 +74,21 @@ def test_restore_id_must_be_a_valid_label_value(restore_id: str) -> None:
         DesiredResources(restore_id, ())
 
 
+SIZES = {
+    "cax11": MachineSize("arm", 4, 40),
+    "cax21": MachineSize("arm", 8, 80),
+    "cax41": MachineSize("arm", 32, 320),
+    "cx23": MachineSize("x86", 4, 40),
+}
+ZONES = {"fsn1": "eu-central", "nbg1": "eu-central", "ash": "us-east"}
 CATALOG = ServerCatalog(
-    {"cax11": "arm", "cax21": "arm", "cx22": "x86"},
-    {"nbg1": "eu-central", "fsn1": "eu-central", "ash": "us-east"},
-    {"nbg1": frozenset({"cax11"}), "fsn1": frozenset(), "ash": frozenset()},
-)
-alternatives = st.lists(
-    st.builds(
-        MachineFallback,
-        st.sampled_from([None, *CATALOG.architectures]),
-        st.sampled_from([None, *CATALOG.zones]),
-    ),
-    max_size=5,
+    sizes=SIZES,
+    zones=ZONES,
+    offers={
+        ServerChoice(name, location): Offer(price=HourlyPrice(amount=size.memory_gb), is_in_stock=True)
+        for name, size in SIZES.items()
+        for location in ZONES
+    },
 )
 
 
@@ -92,26 +96,29 @@ def server(kind: str = "cax11", location: str = "nbg1") -> DesiredMachine:
     return DesiredMachine("new", "old", SERVER, kind, "debian-13", location)
 
 
-@given(st.sampled_from(sorted(CATALOG.architectures)), alternatives)
-def test_alternatives_must_have_the_same_architecture(kind: str, others: list[MachineFallback]) -> None:
-    try:
-        found = server_choices(server(kind), others, CATALOG)
-    except ConfigurationError as error:
-        assert "architecture" in error.message  # noqa: PT017 - either outcome is right, for different inputs
-        assert any(CATALOG.architectures[other.server_type or kind] != CATALOG.architectures[kind] for other in others)
-        return
-    assert found[0] == ServerChoice(kind, "nbg1")
-    assert {CATALOG.architectures[choice.server_type] for choice in found} == {CATALOG.architectures[kind]}
-    assert len(set(found)) == len(found)
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, "cax11 in nbg1, cax11 in fsn1, cax21 in nbg1, cax21 in fsn1"),
+        ({"primary_addresses": ("mail",)}, "cax11 in nbg1, cax21 in nbg1, cax11 in fsn1, cax21 in fsn1"),
+        ({"is_bound_to_location": True}, "cax11 in nbg1, cax21 in nbg1"),
+        ({"server_type": "cax41"}, "cax41 in nbg1, cax41 in fsn1"),
+        ({"server_type": "cx11", "recorded_size": MachineSize("x86", 2, 20)}, "cx23 in nbg1, cx23 in fsn1"),
+    ],
+)
+def test_substitutes_are_tried_from_the_cheapest_on(settings: dict[str, Any], expected: str) -> None:
+    choices = server_choices(replace(server(), **settings), CATALOG)
+
+    assert ", ".join(map(str, choices)) == expected
 
 
 def test_location_outside_the_network_zones_is_refused() -> None:
     with pytest.raises(ConfigurationError, match="eu-central"):
-        server_choices(server(), [MachineFallback(location="ash")], CATALOG, {"eu-central"})
+        server_choices(server(location="ash"), CATALOG, {"eu-central"})
     with pytest.raises(ConfigurationError, match="unknown server type"):
-        server_choices(server("cax99"), [], CATALOG)
+        server_choices(server("cax99"), CATALOG)
     with pytest.raises(ConfigurationError, match="unknown location"):
-        server_choices(server(location="nowhere"), [], CATALOG)
+        server_choices(server(location="nowhere"), CATALOG)
 
 
 def raw_server(number: int, name: str, **extra: Any) -> dict[str, Any]:
@@ -211,7 +218,7 @@ def test_servers_without_public_addresses_stay_private() -> None:
     )
     first, second = desired_for(private).servers
     assert (first.public_ipv4, first.public_ipv6, first.firewalls) == (False, False, ())
-    assert (second.public_ipv4, second.firewalls) == (True, ("fw",))
+    assert (second.public_ipv4, second.firewalls) == (True, ("fw", "drkit-617454-ssh"))
 
 
 def test_unnamed_image_is_requested_by_id() -> None:
