@@ -54,6 +54,7 @@ class RestoreOptions(_CommonOptions, total=False):
     volumes: Literal["backup", "existing"]
     resume: bool
     give_up: Sequence[str]
+    done: Sequence[str]
     replace: bool
     old_is_dead: bool
     switch_off: bool

@@ -32,7 +32,7 @@ _OPTION_GROUPS = {
         "Lost nodes": "--node --without-replacement",
         "What to restore": "--point --at --take --only --path --volumes --mode",
         "Where to restore": "--to --kubeconfig --namespace",
-        "Safety": "--plan --resume --confirm --allow-data-loss --give-up",
+        "Safety": "--plan --resume --confirm --allow-data-loss --give-up --done",
         "The old cluster": "--switch-off --replace --old-is-dead",
         "On a new machine": "--recovery-key",
         "Rarely needed": "--from-vault --expect-point --no-adopt --manual-dns --no-save",

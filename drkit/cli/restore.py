@@ -32,6 +32,7 @@ from drkit.cli.download_prompt import offers_downloads
 from drkit.cli.restore_options import (
     AllowDataLossOption,
     AtOption,
+    DoneOption,
     ExpectPointOption,
     FromVaultOption,
     GiveUpOption,
@@ -99,6 +100,7 @@ def restore(
     volumes: VolumesOption = "",
     resume: ResumeOption = False,
     give_up: GiveUpOption = None,
+    done: DoneOption = None,
     replace: ReplaceOption = False,
     old_is_dead: OldIsDeadOption = False,
     switch_off: SwitchOffOption = False,
@@ -139,6 +141,7 @@ def restore(
         mode=parse_mode(mode),
         namespaces=parse_namespace_renames(namespace or []),
         give_up=tuple(give_up or ()),
+        done=tuple(done or ()),
         volumes=volumes,
         replace_servers=replace,
         switch_off=switch_off,

@@ -93,6 +93,10 @@ GiveUpOption = Annotated[
     list[str] | None,
     typer.Option(metavar="SOURCE", help="Go on without this source; its pods do not start."),
 ]
+DoneOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="STEP", help="With --resume: you have done this failed step by hand."),
+]
 ReplaceOption = Annotated[
     bool,
     typer.Option("--replace", help="Power off the old machines first, and give their names to the new ones."),

@@ -173,6 +173,9 @@ class Attempt:
     def _recording(self, plan: RestorePlan) -> Iterator[None]:
         """Record the plan and the start of the attempt. From here on, every error says how to resume."""
         resume_hint = f"continue with: {plan.resume_command}"
+        if plan.request.temporary:
+            resume_hint = "run the command again; --keep leaves the machines for a closer look"
+
         try:
             if not self._entries or self._history.plan.is_provisional:
                 self._record(PlanEntry(plan=plan))
@@ -199,6 +202,9 @@ class Attempt:
 
     def _give_up_hints(self, plan: RestorePlan) -> list[str]:
         """Offer to go on without the sources that were loading: the user may have interrupted because one hangs."""
+        if plan.request.temporary:
+            return []
+
         stopped = self._history.stopped
         sources: list[str] = []
         for step in plan.steps:

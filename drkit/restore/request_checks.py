@@ -39,6 +39,9 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
     if resuming and request.has_plan_options:
         raise UsageError("--resume continues the interrupted plan; omit the options that would change it")
 
+    if request.done and not resuming:
+        raise UsageError("--done needs --resume")
+
     if request.at and request.point != LATEST:
         raise UsageError("--point and --at cannot be combined")
     if request.take and request.point != LATEST:

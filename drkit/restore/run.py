@@ -28,6 +28,7 @@ from drkit.restore.undo.live_changes import LiveData, list_changes, only_adding
 from drkit.restore.undo.run import settle_alarms
 from drkit.sources.selectors import expand_selector
 from drkit.steps.base import RestorePlan
+from drkit.steps.by_hand import check_done
 from drkit.steps.plan_findings import PlanCode
 from drkit.steps.policies import ExistingData, Operation
 from drkit.steps.request import RestoreRequest
@@ -149,13 +150,17 @@ def find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSu
             f"no restore to {request.target} was interrupted on this machine", "start one without --resume"
         )
     _log.info("continuing restore %s: it is the newest unfinished one to %s", summary.restore_id, request.target)
-    plan = read_restore(summary.path).plan
+    history = read_restore(summary.path)
+    plan = history.plan
 
     sources = [planned.source for planned in plan.sources]
     given_up = tuple(name for text in request.give_up for name in expand_selector(text, sources))
     request = request.replace(give_up=given_up)
 
-    return summary, plan.replace(request=plan.request.resumed_with(request))
+    plan = plan.replace(request=plan.request.resumed_with(request))
+    check_done(plan, history.steps)
+
+    return summary, plan
 
 
 def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
@@ -175,5 +180,5 @@ def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreReque
     elif plan.overwrites and plan.policies.existing_data is ExistingData.PROTECT:
         confirm(f"the backup of {', '.join(plan.overwrites)} overwrites the current data on {plan.target}")
 
-    if plan.steps_of(Fence) and (consequence := check_takeover(given, config.health)):
+    if plan.steps_of(Fence) and (consequence := check_takeover(given, config.health_or(plan.sites))):
         confirm(consequence)

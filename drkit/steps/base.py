@@ -36,6 +36,7 @@ from drkit.steps.policies import Policies
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.results import (
+    DoneByHand,
     GivenUp,
     JournalValue,
     OldDnsRecord,
@@ -59,6 +60,9 @@ R = TypeVar("R", bound=StepResult)
 
 PARALLEL_LOADS = 2
 """Each load needs one core on this machine and one on the machine that receives the data."""
+
+RESULT_IS_NEEDED = "later steps need what it finds; fix the cause, and --resume takes over what exists by then"
+"""A value for ``Step.instead_of_done``."""
 
 
 class StepCategory(StrEnum):
@@ -103,6 +107,10 @@ class Step(JournalValue):
     """After this step, the target has ``source`` as one particular vault has stored it."""
     starts_pods: ClassVar[bool] = False
     """From this step on, the new cluster runs pods."""
+    instead_of_done: ClassVar[str] = ""
+    """What the user has to do if ``--done`` must not skip the step. Empty if it may."""
+    other_way: ClassVar[str] = ""
+    """How to restore without this step, for the hint after its failure."""
 
     needs: tuple[str, ...] = ()
     """The ids of the steps that must finish first."""
@@ -208,6 +216,8 @@ class Step(JournalValue):
 class RecoveryStep(Step):
     """A step that creates recovery points on this machine. The rest of the plan is made again once it is done."""
 
+    instead_of_done = RESULT_IS_NEEDED
+
     @abstractmethod
     def preview(self, context: RestoreContext) -> list[str]:
         """Return what the step would do, for ``--plan``."""
@@ -263,6 +273,8 @@ class RestorePlan(Value):
     """The machines of an external etcd. Some may be nodes."""
     namespaces: tuple[str, ...] = ()
     """The namespaces of a running cluster that get objects."""
+    sites: tuple[str, ...] = ()
+    """The URLs that worked at the backup. They stand in for the health URLs if none is configured."""
     pending: PendingData = PendingData()
     is_provisional: bool = False
     """The plan's ``RecoveryStep`` has yet to run. The other steps are a forecast, and are planned again after it."""
@@ -435,6 +447,10 @@ class RestoreContext:
     def given_up(self) -> set[str]:
         """The sources that the restore goes on without."""
         return {source for result in self.results_of(GivenUp) for source in result.sources}
+
+    def is_done_by_hand(self, step: Step) -> bool:
+        """Return whether the user has named the step with ``--done``, in this attempt or an earlier one."""
+        return step.id in self.request.done or isinstance(self.results.get(step.id), DoneByHand)
 
     def shared(self, create: Callable[[RestoreContext], T]) -> T:
         """Return the attempt's one instance of something that several steps use, such as a connection.

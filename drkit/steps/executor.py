@@ -6,10 +6,11 @@ A step is done only once the journal says so. Its result reaches other steps aft
 Each step runs inside these layers, from the outside in:
 
 1. The journal records its start and its end.
-2. ``give_up`` may decide that the restore goes on without it. That is possible for steps that load or verify data.
-3. A transient error repeats it after a pause.
-4. An unreadable archive repeats it with the source's archive in another vault.
-5. A deadline cancels it if it can be given up and makes no progress.
+2. ``by_hand`` skips it if the user has done it.
+3. ``give_up`` may decide that the restore goes on without it. That is possible for steps that load or verify data.
+4. A transient error repeats it after a pause.
+5. An unreadable archive repeats it with the source's archive in another vault.
+6. A deadline cancels it if it can be given up and makes no progress.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from drkit.common.progress import NullTask
 from drkit.common.retries import Backoff, retry
 from drkit.common.waiting import poll
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, StepCategory
+from drkit.steps.by_hand import run_unless_done
 from drkit.steps.early_start import EarlyStarts
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.progress import RestoreProgress
@@ -99,7 +101,9 @@ class PlanExecutor:
             TargetNotEmpty: the target is in use.
             DrkitError: another check failed.
         """
-        classes = step_classes(self._context.plan)
+        context = self._context
+        own_classes = {type(step) for step in context.plan.steps if not context.is_done_by_hand(step)}
+        classes = [step_class for step_class in step_classes(context.plan) if step_class in own_classes]
 
         def check() -> None:
             with process.thread_pool(2, "preflight") as pool:
@@ -192,7 +196,8 @@ class PlanExecutor:
 
         try:
             self._record(StatusEntry(step=step.id, status=RunStatus.STARTED))
-            result = run_or_give_up(call, lambda: self._run_with_retries(call, label))
+            run = partial(run_or_give_up, call, partial(self._run_with_retries, call, label))
+            result = run_unless_done(call, run)
             self._record(
                 StatusEntry(step=step.id, status=RunStatus.DONE, result=result, unrestored=tuple(call.unrestored))
             )

@@ -126,7 +126,7 @@ def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
 
 
 def _hint(call: StepCall, error: DrkitError) -> str:
-    if not call.context.plan.can_resume_after(error):
+    if call.context.request.temporary or not call.context.plan.can_resume_after(error):
         return ""
 
     command = f"drkit restore --to {call.context.plan.target} --resume"

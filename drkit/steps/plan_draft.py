@@ -39,6 +39,8 @@ class RestorePhase(Enum):
     """Apply Kubernetes objects. Their pods wait at the gate."""
     POD_NETWORK = auto()
     """Work that needs the pod network, whose plugin may have come with the objects."""
+    ADMISSION = auto()
+    """In a rebuild, let the webhooks see the pods that were created before they ran."""
     PRELOAD = auto()
     """In a move, fill the volumes and create the database servers while the old cluster serves."""
     FINAL_BACKUP = auto()
@@ -60,13 +62,13 @@ class RestorePhase(Enum):
     APPLICATION_DATA = auto()
     """Load data through workloads that must not run beside the old cluster."""
     EARLY_RELEASE = auto()
-    """Start the pods that do not wait for ``BACKGROUND_DATA``. From here on, a healthy site gets its traffic."""
+    """Start the pods that do not wait for ``BACKGROUND_DATA``. From here on, the traffic moves."""
     BACKGROUND_RELEASE = auto()
     """Start further pods, each step after the background load that it names."""
     RELEASE = auto()
     """Start all pods that still wait at the gate."""
     FINAL_STATE = auto()
-    """Complete the running cluster, and compare it with the backup. DNS waits for this, unless data is loading."""
+    """Complete the running cluster, and compare it with the backup."""
     HANDOVER = auto()
     """Prepare for the user's next step, and for the next failure. Traffic does not wait for this."""
 

@@ -94,6 +94,8 @@ class RestoreRequest(Value):
     """Go on without the data that an earlier attempt failed to restore: ``--resume --allow-data-loss``."""
     give_up: tuple[str, ...] = ()
     """The sources to go on without. Unlike with ``only``, their pods do not start."""
+    done: tuple[str, ...] = ()
+    """The ids of the steps that the user has done by hand."""
     table: str = ""
     """The one table to restore, as in SQL. It comes from a selector such as ``database/shop:public.orders``."""
     where: str = ""
@@ -181,6 +183,7 @@ class RestoreRequest(Value):
             allow_data_loss=self.allow_data_loss or later.allow_data_loss,
             no_save=self.no_save or later.no_save,
             give_up=(*self.give_up, *later.give_up),
+            done=later.done,
             accept_failures=later.allow_data_loss,
         )
 

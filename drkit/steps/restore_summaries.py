@@ -72,6 +72,7 @@ class PlanSummary(Value):
     steps: tuple[object, ...] = ()
     machines: tuple[PlannedMachine, ...]
     namespaces: tuple[str, ...]
+    sites: tuple[str, ...] = ()
     is_provisional: bool
     """The plan starts with a recovery from the WAL, and is made again after it."""
 

@@ -56,6 +56,10 @@ class GivenUp(StepResult):
     sources: tuple[str, ...]
 
 
+class DoneByHand(StepResult):
+    """The user has done this step."""
+
+
 class LoadedOnNode(StepResult):
     """Only this node has the files of ``claim``, although the scheduler may take its pods to any node."""
 

@@ -23,7 +23,7 @@ from drkit.restore.rebuild import install_k3s
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
-from drkit.steps.base import RestoreContext, Step, StepCall
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import FinalPoint
 from drkit.target.infrastructure import Infrastructure
@@ -70,6 +70,7 @@ class TakeFinalBackup(Step):
     """All later steps read their data from the point that this one creates."""
 
     action = "final-backup"
+    instead_of_done = RESULT_IS_NEEDED
     title = "stop the writers of the old cluster, and back up what they have changed"
 
     def run(self, call: StepCall) -> FinalPoint:
@@ -102,6 +103,7 @@ class UpdateHostPath(RestoreHostPath):
 class ShutDownOldCluster(Fence):
     """The fence of a move. A machine that the provider cannot power off is stopped over SSH."""
 
+    instead_of_done = "power off the old machines yourself, then continue with --resume"
     title = "power off the old machines, or stop k3s on them"
 
     def describe(self) -> str:

@@ -174,7 +174,7 @@ class InstallEtcd(MachineStep):
         if not _installed_version(node):
             raise RestoreFailed(
                 f"{node.name}: the backed-up etcd does not run there",
-                f"install etcd {details.version} and etcdutl without starting it, then --resume",
+                f"install etcd {details.version} and etcdutl without starting it",
             )
 
 
@@ -249,9 +249,7 @@ class RestoreExternalEtcd(MachineStep):
             except SourceFailed as error:
                 raise NotReady(error.message) from error
 
-        hint = (
-            "the k3s servers must reach the etcd machines on 2379/tcp, and these each other on 2380/tcp; then --resume"
-        )
+        hint = "the k3s servers must reach the etcd machines on 2379/tcp, and these each other on 2380/tcp"
         try:
             wait_for("the restored etcd", check, seconds=_HEALTHY_SECONDS, error=RestoreFailed, hint=hint)
         except RestoreFailed as error:

@@ -14,6 +14,7 @@ import json
 import logging
 import os
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -23,7 +24,7 @@ from pydantic import BaseModel, ValidationError
 from drkit.cluster import k3s
 from drkit.cluster.k3s import BINARY, is_compatible
 from drkit.cluster.nodes.base import Node
-from drkit.common import process, tar
+from drkit.common import process, state, tar
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
@@ -46,7 +47,7 @@ _BLOCK_BYTES = 256 * 1024
 _VERSION = re.compile(r"v\d+\.\d+\.\d+")
 _INSTALL_HINT = (
     "by default the machine must reach get.k3s.io and github.com (IPv4); other sources: installer, mirror or binary"
-    " under targets.NAME.k3s; then --resume"
+    " under targets.NAME.k3s"
 )
 
 # The marker scripts print the marker that the machine has when they end.
@@ -174,11 +175,28 @@ def run_script(node: Node, script: str, *arguments: str, stdin: bytes = b"", dea
     try:
         result = node.run(["sh", "-c", script, "sh", *arguments], stdin=stdin, deadline=deadline)
     except DeadlineExceeded as error:
-        raise RestoreFailed(f"{node.name}: {error}") from error
+        raise RestoreFailed(f"{node.name}: {error}", _describe_script(node, script, arguments)) from error
 
     if result.status != 0:
-        raise RestoreFailed(f"{node.name}: {process.tail(result.stderr)}")
+        answer = process.tail(result.stderr) or f"exit status {result.status}"
+        raise RestoreFailed(f"{node.name}: {answer}", _describe_script(node, script, arguments))
     return result.stdout.decode(errors="replace")
+
+
+def _describe_script(node: Node, script: str, arguments: Sequence[str]) -> str:
+    """Return a line that shows what has run. A script of several lines is saved on this machine for that."""
+    if "\n" not in script and not arguments:
+        return f"drkit ran on {node.name}: {script}"
+
+    digest = hashlib.sha256(script.encode()).hexdigest()[:12]
+    path = state.state_dir() / "failed-scripts" / f"{digest}.sh"
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path.write_text(script)
+    except OSError:
+        return ""
+
+    return f"drkit ran on {node.name}: {shlex.join(['sh', '-s', '--', *arguments])} <{path}"
 
 
 def write_marker(node: Node, restore_id: str) -> None:

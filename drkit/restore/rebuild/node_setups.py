@@ -44,7 +44,7 @@ from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.network import tailscale
 from drkit.sources.k3s.network.wireguard import CONFIG_PATH, MeshInterface, mesh_files, rewrite_mesh, tunnel_addresses
 from drkit.sources.volumes.outside_storage import needs_packaged_provisioner
-from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.repair import ExaminedNode
 from drkit.steps.request import RestoreMode
@@ -87,6 +87,7 @@ class WriteNodeFiles(MachineStep, ReaddressingStep):
     """Configures k3s. ``source`` has the files of the old node or of a template, and is empty if there are none."""
 
     action = "files"
+    instead_of_done = RESULT_IS_NEEDED
     title = "rewritten configuration, registries, environment files and custom manifests"
 
     with_token: bool = False

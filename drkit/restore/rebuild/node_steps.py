@@ -28,6 +28,7 @@ from drkit.restore.rebuild.datastore import (
 )
 from drkit.restore.rebuild.node_replacement import SKIP_FILE_CONTENT
 from drkit.restore.rebuild.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
+from drkit.restore.rebuild.provision import OWN_CLUSTER
 from drkit.restore.rebuild.stale_objects import CleanupPlan, CleanupRequest
 from drkit.sources.objects.restore.isolation import filter_datastore, restrict
 from drkit.sources.objects.restore.storage_moves import move_restored_storage, remind_of_moves, storage_moves
@@ -79,6 +80,7 @@ class InstallK3s(MachineStep):
     """Installs the old cluster's version of k3s, unless the machine has a compatible one."""
 
     action = "k3s"
+    other_way = OWN_CLUSTER
 
     version: str
     """Empty if the backup does not record it."""
@@ -98,6 +100,7 @@ class RestoreDatastore(MachineStep):
     """Runs on the first k3s server, before k3s has started there. An external etcd has a step of its own."""
 
     action = "datastore"
+    other_way = "drkit teardown, then restore with --mode manifests, which needs no snapshot"
     loads_source = True
 
     source: str = DATASTORE
@@ -141,6 +144,7 @@ class StartApi(MachineStep):
     """Lets the next step change the restored objects before any controller acts on them."""
 
     action = "first-start"
+    other_way = OWN_CLUSTER
     title = "start only the API server, without scheduler, controller manager and kubelet"
 
     def run(self, call: StepCall) -> None:

@@ -66,8 +66,7 @@ nsenter -t "$pid" -n unshare -m sh -c "$lookup" sh "$file" | grep -q -w -F "$api
 """
 _HINT = (
     "check the pods of the network plugin and of CoreDNS, and that firewalls pass the traffic between the nodes"
-    " (VXLAN: 8472/udp, WireGuard: 51820/udp); then --resume\n"
-    "if a network policy in kube-system is the cause, go on anyway: --resume --allow-data-loss"
+    " (VXLAN: 8472/udp, WireGuard: 51820/udp); a network policy in kube-system can also fail this check"
 )
 
 
@@ -107,10 +106,7 @@ class CheckPodNetwork(Step):
 
         if problems:
             message = "\n".join([f"the pod network does not work after {READY_SECONDS:.0f} s:", *problems])
-            # Only --resume --allow-data-loss, after an earlier try of this step, turns the failure into a warning.
-            if not (call.is_retry and context.request.accept_failures):
-                raise RestoreFailed(message, _HINT)
-            call.warn(message)
+            raise RestoreFailed(message, _HINT)
 
         _wait_for_ingress(api)
 

@@ -16,7 +16,7 @@ from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed,
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for
 from drkit.restore.rebuild.architecture import check_existing_machines, check_server_types
-from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode
@@ -30,6 +30,8 @@ from drkit.target.providers.hetzner.provider import HetznerProvider
 
 BOOT_SECONDS = 600.0
 """How long a running machine may take to accept SSH and get its private address."""
+OWN_CLUSTER = "set up an empty k3s cluster yourself, and let drkit fill it with drkit restore --kubeconfig FILE"
+"""The ``other_way`` of the steps that create the cluster."""
 _SSH_TIMEOUT_SECONDS = 30.0
 
 
@@ -91,6 +93,8 @@ class CreateMachine(Step):
     """Creates or adopts one machine, waits for SSH, and determines the addresses that the machine has as a node."""
 
     action = "server"
+    other_way = OWN_CLUSTER
+    instead_of_done = RESULT_IS_NEEDED
     title = "wait for SSH and pin the host key"
     category = StepCategory.MACHINES
 
@@ -187,7 +191,7 @@ def wait_for_ssh(node: Node) -> None:
         except (NodeUnreachable, DeadlineExceeded) as error:
             raise NotReady(f"{node.name} exists, but SSH login did not succeed: {error}") from error
 
-    hint = "check the machine's console, then retry with --resume or start over after drkit teardown"
+    hint = "check the machine's console: drkit runbook machine-unavailable"
     wait_for("the machine to boot", log_in, seconds=BOOT_SECONDS, error=RestoreFailed, hint=hint)
 
 

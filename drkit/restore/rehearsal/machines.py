@@ -107,18 +107,8 @@ def removing_machines(site: Site, request: RestoreRequest, reporter: Reporter) -
     with shutdown.reverting():  # after a signal, this gives the removal time before drkit exits
         try:
             yield removal
-        except DrkitError as error:
-            if error.explains_resume and request.temporary:
-                error.hint = _without_resume(error.hint)
-            raise
         finally:
             removal.leftover = _remove_machines(site, request, reporter)
-
-
-def _without_resume(hint: str) -> str:
-    """Leave out how to resume, because the machines will be gone."""
-    advice = [line for line in hint.splitlines() if "--resume" not in line and "--give-up" not in line]
-    return "\n".join([*advice, "run the command again; --keep leaves the machines for a closer look"])
 
 
 def _remove_machines(site: Site, request: RestoreRequest, reporter: Reporter) -> Finding | None:

@@ -28,7 +28,7 @@ from drkit.restore.rebuild.provision import wait_for_addresses
 from drkit.restore.repair.examine import ask_systemd
 from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.volumes.steps import REPLACES_ANNOTATION, claim_path
-from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair
 from drkit.target.admin_api import admin_api
 from drkit.target.fenced_nodes import update_fenced_nodes
@@ -67,6 +67,7 @@ class FenceNodes(Step):
     """
 
     action = "fence"
+    instead_of_done = "power off the lost machines, then continue with --resume --old-is-dead"
     title = "power off {nodes}, or stop k3s there"
     category = StepCategory.MACHINES
 
@@ -128,6 +129,7 @@ class KeepServer(MachineStep):
     """Takes the place of a new machine, if only the datastore of the k3s server is lost."""
 
     action = "server"
+    instead_of_done = RESULT_IS_NEEDED
     title = "stop k3s, and keep its datastore and configuration in another directory"
 
     def run(self, call: StepCall) -> CreatedMachine:

@@ -23,7 +23,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.values import Ref
 from drkit.restore.undo.application_steps import HeldData, plan_application_steps
 from drkit.restore.undo.changed_images import list_changed_images
-from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import StepResult
@@ -58,6 +58,7 @@ class HoldDataUsers(Step):
     """Closes the namespaces of the data and of its users. In an undo, it also stops those users."""
 
     action = "close-gate"
+    instead_of_done = RESULT_IS_NEEDED
     title = "keep the pods that use this data from running until it is restored"
     category = StepCategory.OBJECTS
     always_run = True  # each attempt needs its gatekeeper

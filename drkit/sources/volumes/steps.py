@@ -205,7 +205,7 @@ class LoadVolume(_ClaimStep):
         if not self.survived:
             raise RestoreFailed(
                 f"the volume of {self.claim} is not empty; nothing was changed",
-                "stop what writes to it and move its files away, then continue with --resume",
+                "stop what writes to it and move its files away",
             )
 
         call.warn(f"{self.source} is not loaded: its volume still has its files")
@@ -453,7 +453,7 @@ def _bind_claim(api: KubeApi, claim: Ref, node_name: str) -> None:
             patch_if_exists(api, claim_path(claim), _annotation_patch(SELECTED_NODE, node_name))
         raise NotReady
 
-    hint = "check kubectl describe pvc and the provisioner's log, then continue with --resume"
+    hint = "check kubectl describe pvc and the provisioner's log"
     wait_for(f"a volume for {claim} on {node_name}", check_bound, seconds=_BIND_SECONDS, error=RestoreFailed, hint=hint)
 
 

@@ -62,7 +62,7 @@ def test_login_timeout_is_reported_with_a_hint(runner: StepRunner, monkeypatch: 
     monkeypatch.setattr(provision, "BOOT_SECONDS", 0.1)
     with pytest.raises(RestoreFailed, match="s1 exists, but SSH login did not succeed") as failed:
         runner.run("server")
-    assert "--resume" in failed.value.hint
+    assert "console" in failed.value.hint
     assert not failed.value.transient
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 from collections.abc import Callable
@@ -190,6 +191,8 @@ def test_resume_detects_a_load_that_was_committed_but_not_journaled(
     site.run("restore", "--to", "spare")
     journal = next((site.path / "state/drkit/restores/spare").iterdir())
     lines = journal.read_text().splitlines(keepends=True)
-    load_done_line = next(number for number, line in enumerate(lines) if '"load' in line and '"done"' in line)
+    entries = [json.loads(line) for line in lines]
+    loads = [number for number, entry in enumerate(entries) if entry.get("step", "").startswith("load")]
+    load_done_line = next(number for number in loads if entries[number].get("status") == "done")
     journal.write_text("".join(lines[:load_done_line]) + lines[load_done_line][:10])
     assert site.run("restore", "--to", "spare", "--resume", "--json").json()["verified"] is True

@@ -16,7 +16,7 @@ from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.pod_destination import PodDestination, login_settings
 from drkit.sources.postgres.restore.single_table import recorded_rows, restore_table, table_names
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
-from drkit.steps.base import RestoreContext, Step, StepCall
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall
 from drkit.steps.request import TableRequest
 from drkit.vault.points.descriptor import SourceEntry
 
@@ -25,6 +25,7 @@ class RestoreTable(Step):
     """Creates the table in the database that was backed up."""
 
     action = "table"
+    instead_of_done = RESULT_IS_NEEDED
     title = "create a new table from the rows in the backup"
 
     request: TableRequest
