@@ -65,7 +65,8 @@ def init(
     """
     from drkit.cli.init_dialog import TerminalDialog, show_result
     from drkit.setup.complete_config import SetupChoices
-    from drkit.setup.discover import InitOptions, SshLogin
+    from drkit.setup.discover import InitOptions
+    from drkit.setup.node_logins import SshLogin
     from drkit.setup.request import InitRequest, default_config
     from drkit.setup.run import run_init
 

@@ -104,13 +104,10 @@ def _format_discovery(discovery: DiscoveredCluster) -> Iterator[str]:
 
     for node in discovery.machines:
         login = "" if discovery.ssh_error(node) else ", SSH works"
-        yield f"{node.role}: {node.name} at {node.address}{login}"
+        yield f"{node.role}: {node.name} at {discovery.address_of(node)}{login}"
 
     for cluster, databases in discovery.postgres.items():
         yield f"PostgreSQL: {cluster}: {', '.join(databases) or 'databases unknown'}"
-    for probe in discovery.health_urls:
-        consequence = "" if probe.healthy else "; unused until you enable it in drkit.yaml"
-        yield f"health URL: {probe.url}: {probe.message}{consequence}"
     if discovery.project is not None:
         yield f"Hetzner: {discovery.project.server_type} in {discovery.project.location}"
 

@@ -28,6 +28,9 @@ from drkit.cluster.tcp_banner import WrongBanner, proxy_header, require_banner
 from drkit.common.values import Value
 from drkit.config.health_section import HealthUrl
 
+MAX_SITES = 50
+"""Of those that drkit finds itself. A sample is enough in a cluster with one host name for each customer."""
+
 _HTTP_SECONDS = 10.0
 _HEALTHY_STATUSES = range(200, 400)
 _HTTP_ERRORS = (OSError, http.client.HTTPException, ValueError)
@@ -59,6 +62,12 @@ class SiteAnswer(Value):
     url: str
     status: int
     has_valid_certificate: bool = False
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether ``check_health_url`` would accept this answer."""
+        is_trusted = self.has_valid_certificate or not self.url.startswith("https:")
+        return is_trusted and self.status in _HEALTHY_STATUSES
 
 
 def request_site(
@@ -133,27 +142,6 @@ def check_any_address(check: HealthUrl, addresses: Sequence[str]) -> str:
     return "; ".join(problems) or f"{check.url}: no address to connect to"
 
 
-def describe_outage(check: HealthUrl, addresses: Sequence[str]) -> str:
-    """Return the last unhealthy answer of the addresses, such as ``https://shop.example at 10.0.0.2 answers 503``.
-
-    The result is empty if one address is healthy. It is also empty if none answers, or only with status 400: the nodes
-    may accept requests only from their load balancer, so that proves no outage.
-    """
-    with ThreadPoolExecutor(max(1, len(addresses)), "health") as pool:
-        requests = {address: pool.submit(_request, check, address) for address in addresses}
-
-    outage = ""
-    for address, request in requests.items():
-        with suppress(*_HTTP_ERRORS):
-            answer = request.result()
-            if answer.status in _HEALTHY_STATUSES:
-                return ""
-            if answer.status != http.client.BAD_REQUEST:  # a web server that expects the PROXY protocol sends this
-                outage = f"{check.url} at {address} {answer.description}"
-
-    return outage
-
-
 def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]:
     """Return the endpoints at which a cluster answers users now, healthy or not.
 
@@ -171,6 +159,17 @@ def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]
                 probes.append((HealthEndpoint(check.url, address), responds))
 
     return tuple(endpoint for endpoint, responds in probes if responds.result())
+
+
+def working_urls(urls: Sequence[str]) -> list[str]:
+    """Return those of the URLs that are healthy now, at an address that DNS has for them."""
+
+    def find_problem(url: str) -> str:
+        return check_any_address(HealthUrl(url=url), resolve_url(url))
+
+    sample = urls[:MAX_SITES]
+    with ThreadPoolExecutor(_PARALLEL_REQUESTS, "health") as pool:
+        return [url for url, problem in zip(sample, pool.map(find_problem, sample), strict=True) if not problem]
 
 
 def resolve_url(url: str) -> list[str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path
@@ -101,7 +101,7 @@ class Config(Model):
     """Changes to objects and charts that ``drkit harden`` maintains and a restore reapplies."""
     failover: FailoverConfig | None = None
     health: list[HealthUrl] = []
-    """URLs that must respond after a restore and during drills."""
+    """URLs that must respond after a restore and during drills. Default: the sites that drkit finds working."""
     dns: list[DnsAccount] = []
     """Accounts at the DNS providers of the cluster's public names. Zones in the Hetzner project need no entry."""
     drills: DrillsConfig = DrillsConfig()
@@ -121,6 +121,10 @@ class Config(Model):
             patches += self.failover.patches
 
         return merge_patches(patches)
+
+    def health_or(self, found_urls: Iterable[str]) -> list[HealthUrl]:
+        """Return the configured health URLs or, if there is none, those that drkit has found working."""
+        return self.health or [HealthUrl(url=url) for url in found_urls]
 
     @property
     def is_in_pod(self) -> bool:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
@@ -37,6 +38,8 @@ from drkit.steps.plan_findings import PlanCode, messages_of, with_code
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
 from drkit.steps.survey import NO_SURVEY, Survey
+from drkit.target.traffic.model import recorded_traffic
+from drkit.vault.points.model import SourceArchives
 from drkit.vault.points.selection import SelectedSource
 
 _log = logging.getLogger(__name__)
@@ -171,7 +174,7 @@ def _plan_steps(
         draft.cluster_backup = backups.descriptor(available[rebuilding_kinds()[RestoreMode.MANIFESTS]].point)
         draft.warn(*survey.refill.warnings)
 
-    plan = complete_draft(draft)
+    plan = complete_draft(draft).replace(sites=_find_sites(backups, draft, sources))
     return plan, [available[name] for name in dict.fromkeys(draft.used_sources)]
 
 
@@ -224,6 +227,15 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
         skipped=tuple(draft.skipped),
         findings=tuple(draft.findings),
     )
+
+
+def _find_sites(backups: Backups, draft: PlanDraft, sources: SourceArchives) -> tuple[str, ...]:
+    topology = draft.topology
+    if draft.policies.swaps_live_data and draft.mode is RestoreMode.PARTIAL and not draft.config.health:
+        with suppress(DrkitError):  # an undo needs the topology for nothing else
+            topology = backups.topology(sources)
+
+    return recorded_traffic(topology).working_urls()
 
 
 def _plan_sources(draft: PlanDraft) -> None:

@@ -115,7 +115,7 @@ def _require_not_serving(config: Config, move: RestoreSummary) -> None:
     if move.destroyed or Fence().id not in move.completed_steps:
         return
 
-    if answers := ", ".join(map(str, health_urls.probe_health_urls(config.health))):
+    if answers := ", ".join(map(str, health_urls.probe_health_urls(config.health_or(move.plan.sites)))):
         raise TargetNotEmpty(
             f"the new cluster is in production: {answers} answers",
             f"finish the move: drkit restore --to {move.plan.target} --resume; to give up all data written since, stop"
@@ -199,7 +199,8 @@ def _signs_of_use(config: Config, restore_id: str, servers: Mapping[str, frozens
             yield f"cluster.servers lists its machine {server.name}"
 
     addresses = frozenset[str]().union(*servers.values())
-    for answer in health_urls.probe_health_urls(config.health):
+    checks = config.health_or(summary.plan.sites if summary else ())
+    for answer in health_urls.probe_health_urls(checks):
         # Once the old cluster is fenced, an answer from a load balancer or CDN comes from this one.
         if answer.address in addresses or (summary and Fence().id in summary.completed_steps):
             yield f"{answer} answers"

@@ -24,10 +24,9 @@ from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
     TOKEN_FILE,
     DiscoveredCluster,
-    ProbedUrl,
-    SshLogin,
 )
 from drkit.setup.hetzner_project import DiscoveredProject
+from drkit.setup.node_logins import SshLogin
 from drkit.setup.vault_keys import make_vault_keys, vault_login
 from drkit.vault.points.archive_names import slug
 
@@ -75,7 +74,7 @@ def render_config(discovery: DiscoveredCluster) -> str:
         _databases_section(discovery),
     ]
     if not discovery.database:
-        sections += [_volumes_section(), _health_section(discovery.health_urls), _drills_section(discovery)]
+        sections += [_volumes_section(), _health_section(), _drills_section(discovery)]
     sections += [_notify_section(), _targets_section(discovery)]
 
     paragraphs = ["\n".join(lines) for lines in sections]
@@ -143,16 +142,20 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
 def _node_entries(discovery: DiscoveredCluster) -> Iterator[str]:
     servers = [node for node in discovery.machines if node.is_server]
     if servers:
-        yield _line("  servers:", "control plane nodes; agents are discovered through the API")
+        yield _line("  servers:", "control plane nodes")
         for node in servers:
-            yield _line(f"    - {_format_node(node)}", discovery.ssh_error(node) or "SSH works")
+            yield _line(f"    - {_format_node(node, discovery)}", discovery.ssh_error(node) or "SSH works")
     else:
         yield _disabled("  servers: [{name: k3s-1, address: 192.0.2.1}]", "control plane nodes")
 
     agents = [node for node in discovery.machines if not node.is_server]
-    for node in agents:
-        login = discovery.ssh_error(node) or "SSH works"
-        yield yaml_comment(f"agent {node.name} at {node.address}: {login}", indent=2)
+    if agents:
+        reached_elsewhere = any(node.name in discovery.addresses for node in agents)
+        entry = _line if reached_elsewhere else _disabled
+
+        yield entry("  agents:", "only for workers that have another address than the API shows")
+        for node in agents:
+            yield entry(f"    - {_format_node(node, discovery)}", discovery.ssh_error(node) or "SSH works")
 
 
 def _format_login(login: SshLogin) -> str:
@@ -164,8 +167,8 @@ def _format_login(login: SshLogin) -> str:
     return "{" + ", ".join(entries) + "}"
 
 
-def _format_node(node: NodeView) -> str:
-    return f"{{name: {yaml_scalar(node.name)}, address: {yaml_scalar(node.address)}}}"
+def _format_node(node: NodeView, discovery: DiscoveredCluster) -> str:
+    return f"{{name: {yaml_scalar(node.name)}, address: {yaml_scalar(discovery.address_of(node))}}}"
 
 
 def _vaults_section(discovery: DiscoveredCluster) -> Iterator[str]:
@@ -253,20 +256,9 @@ def _volumes_section() -> Iterator[str]:
     yield _disabled("command_sources: [{workload: wiki/db, preset: mariadb, user: backup}]", "options for dumps")
 
 
-def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:
-    healthy_first = sorted(probes, key=lambda probe: not probe.healthy)
-    yield _line("health:", "URLs that must respond after a restore and during drills")
-
-    for probe in healthy_first:
-        entry = f"  - {{url: {yaml_scalar(probe.url)}}}"
-        if probe.healthy:
-            yield _line(entry, probe.message)
-        else:
-            # Line breaks in the URL are already escaped, so they cannot end the comment.
-            yield _disabled(entry, f"guessed from a route; {probe.message}")
-
-    if not healthy_first:
-        yield _disabled("  - {url: https://example.org/health}", "ideally one that also tests the database")
+def _health_section() -> Iterator[str]:
+    yield _line("health:", "for restores and drills; by default, the front pages")
+    yield _disabled("  - {url: https://example.org/health}", "ideally one that also tests the database")
 
 
 def _drills_section(discovery: DiscoveredCluster) -> Iterator[str]:
@@ -347,8 +339,6 @@ def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list
             yield _line(f"    {key}: {yaml_scalar(name)}", comment)
         else:
             yield _disabled(f"    {key}: …", comment)
-
-    yield _disabled("    alternatives: [{location: fsn1}]", "fallbacks if the server type is sold out")
 
 
 def yaml_scalar(text: object) -> str:

@@ -1,4 +1,4 @@
-"""Discover the cluster's nodes, databases, health URLs and Hetzner project for ``drkit init``.
+"""Discover the cluster's nodes, databases and Hetzner project for ``drkit init``.
 
 Discovery is read-only and uses short timeouts. Anything that is missing or unreachable is recorded in the result, which
 contains no secrets. The field names of the result are the keys of ``drkit init --json``.
@@ -9,15 +9,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import repeat
 from pathlib import Path
 from typing import TypeVar
+from urllib.parse import urlsplit
 
-import urllib3
-from pydantic import field_serializer
-from urllib3.exceptions import HTTPError
+from pydantic import Field, field_serializer
 
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import current_primary
@@ -27,18 +26,15 @@ from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import query_cluster_uid
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.inventory import connect_node
-from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
 from drkit.common.values import Ref, Value
-from drkit.config.sections import SshConfig
 from drkit.setup.hetzner_project import DiscoveredProject, match_project
+from drkit.setup.node_logins import SshLogin, candidate_addresses, find_address, login_subject
 from drkit.target.providers.hetzner import project
-from drkit.target.traffic.routes import HostRoute, front_page_urls, read_routes
 
 T = TypeVar("T")
 
@@ -63,34 +59,8 @@ NO_TOKEN = "no-token"  # noqa: S105 - a code
 """The code of the finding that $HCLOUD_TOKEN is not set."""
 
 _API_LIMITS = RequestLimits(connections=4, rate=50.0, connect_seconds=3.0, read_seconds=10.0, attempts=1)
-_LOGIN_SECONDS = 20.0
 _MAX_WORKERS = 8
 _KUBECONFIG_VARIABLE = "KUBECONFIG"
-
-_MAX_URLS = 50
-"""A sample is enough in a cluster with one host name per tenant."""
-_HTTP_TIMEOUT = 3.0
-_HEALTHY_STATUSES = range(200, 400)
-
-
-@dataclass(frozen=True)
-class SshLogin:
-    """The owner's login to the nodes. Unset values use OpenSSH's defaults. The key is never stored."""
-
-    user: str = "root"
-    key: Path | None = None
-    known_hosts: Path | None = None
-    port: int | None = None
-
-
-@dataclass(frozen=True)
-class ProbedUrl:
-    """The result of requesting a URL. ``message`` describes the response."""
-
-    url: str
-    _: KW_ONLY
-    healthy: bool
-    message: str
 
 
 class DiscoveredCluster(Value):
@@ -103,9 +73,10 @@ class DiscoveredCluster(Value):
     login: SshLogin = SshLogin()
     machines: tuple[NodeView, ...] = ()
     """The cluster's nodes."""
+    addresses: Mapping[str, str] = Field(default={}, exclude=True)
+    """The address for SSH of each node at which that differs from what Kubernetes suggests."""
     postgres: Mapping[Ref, tuple[str, ...]] = {}
     """The CloudNativePG clusters, each with its databases if they could be listed."""
-    health_urls: tuple[ProbedUrl, ...] = ()
     project: DiscoveredProject | None = None
     """None without a working token, or if no Hetzner server of its project is a node."""
     vault: str = ""
@@ -114,15 +85,30 @@ class DiscoveredCluster(Value):
     database: str = ""
     """The name of the only database, in a setup without a cluster."""
 
+    def address_of(self, node: NodeView) -> str:
+        return self.addresses.get(node.name, node.address)
+
     def ssh_error(self, node: NodeView) -> str:
         """Return why the login to a node failed; empty if it works."""
-        return next((item.message for item in self.missing if item.subject == _login_subject(node)), "")
+        return next((item.message for item in self.missing if item.subject == login_subject(node)), "")
+
+    def with_login(self, node: NodeView, address: str) -> DiscoveredCluster:
+        """Return the result with an address at which the login to a node has turned out to work."""
+        return self.replace(
+            addresses={**self.addresses, node.name: address},
+            missing=tuple(item for item in self.missing if item.subject != login_subject(node)),
+        )
 
     @field_serializer("machines")
     def _summarize_machines(self, machines: Sequence[NodeView]) -> list[dict[str, object]]:
         """Leave out the annotations, whose k3s arguments may contain secrets."""
         return [
-            {"name": node.name, "address": node.address, "is_server": node.is_server, "ssh_error": self.ssh_error(node)}
+            {
+                "name": node.name,
+                "address": self.address_of(node),
+                "is_server": node.is_server,
+                "ssh_error": self.ssh_error(node),
+            }
             for node in machines
         ]
 
@@ -172,22 +158,19 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
         listed = search.attempt("nodes", partial(NodeView.read_all, kube), [], code=NO_NODES)
     nodes = inventory.merge_members((), listed)
 
-    login = options.login
-    _test_logins(nodes, login, search)
-
     hetzner_project = _discover_project(options, nodes, search)
+    addresses = _find_addresses(nodes, options.login, hetzner_project, file, search) if file and nodes else {}
     postgres = _discover_postgres(kube, search) if kube else {}
-    health_urls = _discover_health_urls(kube, search) if kube else ()
 
     return DiscoveredCluster(
         name=options.name,
         kubeconfig=file,
         uid=search.attempt("namespace kube-system", partial(query_cluster_uid, kube), "") if kube else "",
-        login=login,
+        login=options.login,
         machines=nodes,
+        addresses=addresses,
         project=hetzner_project,
         postgres=postgres,
-        health_urls=health_urls,
         vault=options.vault,
         missing=tuple(search.missing),
     )
@@ -231,37 +214,29 @@ def _connect(file: Path) -> HttpApi:
     return kube
 
 
-def _test_logins(nodes: Sequence[NodeView], login: SshLogin, search: _Search) -> None:
+def _find_addresses(
+    nodes: Sequence[NodeView], login: SshLogin, hetzner: DiscoveredProject | None, file: Path, search: _Search
+) -> dict[str, str]:
+    """Return ``DiscoveredCluster.addresses``. Where no login works, that has the most likely address."""
+    api_host = urlsplit(kubeconfig.load_kubeconfig(file).server).hostname or ""
+    at_provider = hetzner.addresses if hetzner else {}
+
+    candidates = [
+        candidate_addresses(node, at_provider=at_provider.get(node.name, ""), api_host=api_host) for node in nodes
+    ]
     with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
-        problems = list(pool.map(_test_login, nodes, repeat(login)))
+        results = list(pool.map(find_address, nodes, candidates, repeat(login)))
 
-    search.missing += [problem for problem in problems if problem is not None]
+    addresses = {}
+    for node, tried, found in zip(nodes, candidates, results, strict=True):
+        if isinstance(found, Finding):
+            search.missing.append(found)
 
+        address = tried[0] if isinstance(found, Finding) else found
+        if address != node.address:
+            addresses[node.name] = address
 
-def _login_subject(node: NodeView) -> str:
-    return f"SSH to {node.name}"
-
-
-def _test_login(member: NodeView, login: SshLogin) -> Finding | None:
-    """Return why the login as root fails, or None if it works."""
-    subject = _login_subject(member)
-    ssh = SshConfig(user=login.user or None, key=login.key, known_hosts=login.known_hosts, port=login.port)
-    node = connect_node(member.name, member.address, ssh)
-
-    try:
-        result = node.run(["id", "-u"], deadline=_LOGIN_SECONDS)
-    except DrkitError as error:
-        return Finding.from_error(error, subject)
-    except process.DeadlineExceeded as error:
-        return Finding(subject=subject, message=str(error))
-    finally:
-        if isinstance(node, SshNode):
-            node.close()
-
-    if result.stdout.strip() != b"0":
-        hint = "give that user sudo without a password, or log in as root: --ssh-user root"
-        return Finding(subject=subject, message="the SSH user cannot become root", hint=hint)
-    return None
+    return addresses
 
 
 def _discover_postgres(kube: HttpApi, search: _Search) -> dict[Ref, tuple[str, ...]]:
@@ -284,13 +259,6 @@ def _discover_databases(kube: HttpApi, cluster: Ref, search: _Search) -> tuple[s
     return search.attempt(f"databases of {cluster}", query, ())
 
 
-def _discover_health_urls(kube: HttpApi, search: _Search) -> tuple[ProbedUrl, ...]:
-    routes: list[HostRoute] = search.attempt("public names", partial(read_routes, kube), [])
-
-    with ThreadPoolExecutor(_MAX_WORKERS, "health_urls") as pool:
-        return tuple(pool.map(probe_url, front_page_urls(routes)[:_MAX_URLS]))
-
-
 def _discover_project(options: InitOptions, nodes: Sequence[NodeView], search: _Search) -> DiscoveredProject | None:
     subject = "Hetzner Cloud project"
     token = options.environment.get(TOKEN_VARIABLE, "")
@@ -310,14 +278,3 @@ def _discover_project(options: InitOptions, nodes: Sequence[NodeView], search: _
         message = "none of its Hetzner servers belongs to the cluster"
         search.missing.append(Finding(subject=subject, message=message, hint="check the token"))
     return matched
-
-
-def probe_url(url: str) -> ProbedUrl:
-    """Request a URL once, without following redirects."""
-    try:
-        with urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=_HTTP_TIMEOUT)) as pool:
-            status = pool.request("GET", url, redirect=False, preload_content=False).status
-    except (HTTPError, OSError, ValueError) as error:
-        return ProbedUrl(url, healthy=False, message=f"no response ({type(error).__name__})")
-
-    return ProbedUrl(url, healthy=status in _HEALTHY_STATUSES, message=f"HTTP {status}")

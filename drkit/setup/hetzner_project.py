@@ -7,8 +7,8 @@ The ``fields`` functions read the API's JSON. They return an empty value or 0 fo
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from drkit.cluster.kube import fields
@@ -26,6 +26,8 @@ class DiscoveredProject:
     load_balancer: str = ""
     balancer_address: str = ""
     network: str = ""
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """The public IPv4 address of each node's server, by the node's name."""
 
 
 def match_project(resources: project.ProjectResources, nodes: Sequence[NodeView]) -> DiscoveredProject | None:
@@ -33,13 +35,8 @@ def match_project(resources: project.ProjectResources, nodes: Sequence[NodeView]
 
     Hetzner servers are matched by name or public address. Malformed API fields count as missing.
     """
-    names = {node.name for node in nodes}
-    addresses = {node.address for node in nodes}
-    servers = [
-        server
-        for server in resources.get("servers", [])
-        if fields.text(server, "name") in names or _public_address(server) in addresses
-    ]
+    servers_by_node = {node.name: _find_server(resources.get("servers", []), node) for node in nodes}
+    servers = [server for server in servers_by_node.values() if server]
     if not servers:
         return None
 
@@ -58,7 +55,15 @@ def match_project(resources: project.ProjectResources, nodes: Sequence[NodeView]
         load_balancer=fields.text(balancer, "name"),
         balancer_address=_public_address(balancer),
         network=fields.text(network, "name"),
+        addresses={name: _public_address(server) for name, server in servers_by_node.items() if server},
     )
+
+
+def _find_server(servers: Sequence[Any], node: NodeView) -> Any:
+    by_name = [server for server in servers if fields.text(server, "name") == node.name]
+    by_address = [server for server in servers if _public_address(server) in node.ips]
+
+    return next(iter(by_name or by_address), None)
 
 
 def _public_address(resource: Any) -> str:

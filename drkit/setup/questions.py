@@ -36,6 +36,7 @@ from drkit.setup.discover import (
     InitOptions,
     discover_cluster,
 )
+from drkit.setup.node_logins import try_login
 from drkit.setup.request import InitRequest
 from drkit.setup.write_files import parse_vault_location
 from drkit.sources.postgres.dsn_databases import read_dsn
@@ -151,6 +152,22 @@ def ask_for_cluster(options: InitOptions, dialog: Dialog) -> DiscoveredCluster |
             dialog.reject(f"found no nodes through {path}")
 
     return None
+
+
+def ask_for_addresses(discovery: DiscoveredCluster, dialog: Dialog) -> DiscoveredCluster:
+    """Ask for the address of each node that drkit could not log in to, until one works or the user goes on."""
+    for node in [node for node in discovery.machines if discovery.ssh_error(node)]:
+        dialog.reject(f"cannot log in to {node.name}: {discovery.ssh_error(node)}")
+
+        while address := dialog.ask(f"Address of {node.name} for SSH (empty to skip)", default=""):
+            problem = try_login(node, address, discovery.login)
+            if problem is None:
+                discovery = discovery.with_login(node, address)
+                break
+
+            dialog.reject(problem.message, problem.hint)
+
+    return discovery
 
 
 def choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster, dialog: Dialog) -> DiscoveredCluster:

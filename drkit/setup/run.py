@@ -150,6 +150,9 @@ def _write_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> Se
     elif dialog.interactive and not discovery.machines:
         discovery = questions.ask_for_cluster(options, dialog) or discovery
 
+    if dialog.interactive:
+        discovery = questions.ask_for_addresses(discovery, dialog)
+
     will_ask_for_token = dialog.interactive and not request.config_only
     if will_ask_for_token:
         # Do not report the Hetzner token as missing: questions.read_secrets asks for it later.

@@ -22,8 +22,8 @@ from drkit.setup.discover import PLACEHOLDER_VAULT_URL, TOKEN_FILE, DiscoveredCl
 
 _ADDED_IF_MISSING: list[KeyPath] = [
     ("cluster", "servers"),
+    ("cluster", "agents"),
     *(("vaults", name) for name in SOURCE_GROUPS),
-    ("health",),
 ]
 _TESTED: list[KeyPath] = [
     ("cluster", "kubeconfig"),

@@ -414,7 +414,7 @@ def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
     urls = [spec.url] if spec.url else list(snapshot.health)
     if not urls and not snapshot.tcp_health:
         raise PreflightFailed(
-            "probe http: no URL configured",
+            "probe http: no URL is configured, and no front page of the cluster works",
             'add `health: [{url: "https://docfast.example/health"}]` to drkit.yaml, or set the probe\'s `url:`',
         )
 

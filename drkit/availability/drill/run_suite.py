@@ -45,7 +45,7 @@ from drkit.availability.drill.run import run_drill
 from drkit.availability.drill.scenario_files import ScenarioFile, find_scenario, load_scenarios, load_suite
 from drkit.availability.drill.scenario_model import Scenario
 from drkit.availability.drill.snapshot import ClusterSnapshot, find_postgres
-from drkit.availability.drill.target_cluster import DrillCluster, open_target_cluster
+from drkit.availability.drill.target_cluster import DrillCluster, open_target_cluster, with_found_sites
 from drkit.availability.drill.verdict import Verdict
 from drkit.cluster.lease import HeldLease, acquire_lease
 from drkit.cluster.views.postgres import PostgresView
@@ -120,7 +120,7 @@ def run_scenarios(
         cluster = recover_api(cluster, reporter)  # the lease needs the API
 
         with acquire_lease(cluster.fail_fast_api, f"drill {name}", on_wait=reporter.note) as lease:
-            cluster = require_clean(cluster, reporter)
+            cluster = with_found_sites(require_clean(cluster, reporter))
             tasks = _list_tasks(cluster, scenarios, request) * request.repeat
 
             if len(tasks) == 1 and not request.suite:
@@ -145,6 +145,7 @@ def preview_suite(request: DrillRequest, reporter: Reporter) -> SuitePreview:
         PreflightFailed: the only scenario does not apply.
     """
     cluster, scenarios = _load_and_connect(request, reporter)
+    cluster = with_found_sites(cluster)
     tasks = _list_tasks(cluster, scenarios, request)
 
     previews: list[DrillPreview] = []

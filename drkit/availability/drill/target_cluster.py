@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from drkit.availability.drill.faults.base import FaultAssessment
 from drkit.availability.drill.faults.revert_watchdog import LocalWatchdog, RemoteWatchdog, RevertWatchdog
+from drkit.cluster.health_urls import working_urls
 from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import client, connect, kubeconfig
 from drkit.cluster.kube.client import HttpApi
@@ -38,6 +39,7 @@ from drkit.target.providers.factory import create_power_control
 from drkit.target.providers.hetzner.project import cloud_endpoint
 from drkit.target.providers.plugins import ProviderPlugin, find_plugin, is_disposable
 from drkit.target.providers.power_control import PowerControl, PowerControlSpec
+from drkit.target.traffic.routes import front_page_urls, read_routes
 
 _log = logging.getLogger(__name__)
 
@@ -185,6 +187,15 @@ def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -
         plugin=find_plugin(config.drills.provider),
         etcd_machines=_connect_external_etcd(config, nodes),
     )
+
+
+def with_found_sites(cluster: DrillCluster) -> DrillCluster:
+    """Return the live cluster with the front pages that work now as its health URLs, unless some are configured."""
+    if cluster.config.health or cluster.is_rehearsal:  # the names of a rehearsal lead to the live cluster
+        return cluster
+
+    urls = working_urls(front_page_urls(read_routes(cluster.kube)))
+    return replace(cluster, config=cluster.config.model_copy(update={"health": cluster.config.health_or(urls)}))
 
 
 def require_own_nodes(name: str, nodes: Iterable[str], power: PowerControl) -> None:

@@ -106,9 +106,10 @@ class NodeView(ObjectView):
     def address(self) -> str:
         """The address for SSH, or the name of a node that has no IP address.
 
-        An external address is preferred, because drkit rarely runs inside the private network.
+        An external address is preferred, because drkit rarely runs inside the private network. Of two IP families,
+        Kubernetes lists the main one first.
         """
-        return self.ips[-1] if self.ips else self.name
+        return next(iter((*self.addresses_of(_EXTERNAL_IP), *self.ips)), self.name)
 
     def addresses_of(self, address_type: str) -> list[str]:
         """Return the addresses of one type, such as ``InternalIP``."""
@@ -116,11 +117,11 @@ class NodeView(ObjectView):
 
     def as_server(self, name: str, address: str) -> NodeView:
         """Return the node as ``cluster.servers`` describes it: a k3s server with this name and address for SSH."""
-        # The property ``address`` returns the last external address, so the appended one takes precedence.
+        # The property ``address`` returns the first external address, so this one takes precedence.
         return self.replace(
             name=name,
             labels={**self.labels, CONTROL_PLANE_LABEL: "true"},
-            addresses=(*self.addresses, NodeAddress(type=_EXTERNAL_IP, address=address)),
+            addresses=(NodeAddress(type=_EXTERNAL_IP, address=address), *self.addresses),
         )
 
     @property

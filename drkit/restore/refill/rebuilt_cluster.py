@@ -32,6 +32,7 @@ from drkit.restore.cutover import old_cluster
 from drkit.steps.refill import UNFINISHED_KEY, RebuiltNode, Refill
 from drkit.target.providers.base import OldMachineStatus
 from drkit.target.providers.hetzner import project
+from drkit.target.traffic.model import recorded_traffic
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
@@ -153,10 +154,11 @@ def require_old_is_dead(config: Config, topology: ClusterTopology, new_addresses
 
     # Through a CDN or a tunnel, it may be the new cluster that answers. Only the provider can tell.
     are_all_off = bool(servers) and all(server.off for server in servers)
-    answers = health_urls.probe_health_urls(() if are_all_off else config.health)
+    checks = config.health_or(recorded_traffic(topology).working_urls())
+    answers = health_urls.probe_health_urls(() if are_all_off else checks)
 
     evidence = replace(
-        old_cluster.probe_machines(candidates, new_addresses, has_health_urls=bool(config.health)),
+        old_cluster.probe_machines(candidates, new_addresses, has_health_urls=bool(checks)),
         servers=servers,
         serving=tuple(answer for answer in answers if answer.address not in new_addresses),
     )

@@ -122,7 +122,7 @@ class _Rehearsal:
     def run(self) -> None:
         config = self._site.config
         production, restored = self._rebuild()
-        sites = plan_sites(production, config.health)
+        sites = plan_sites(production, config)
 
         with open_rehearsal_cluster(config, restored, self._reporter) as cluster:
             self._judge(cluster, production, restored, sites)
@@ -159,7 +159,7 @@ class _Rehearsal:
         self._price = forecast.price
 
         if self._price.amount:
-            self._reporter.note(f"the machines cost up to {self._price.format(self._price.amount)} per started hour")
+            self._reporter.note(f"the machines cost {self._price.format(self._price.amount)} per started hour")
 
     def _judge(self, cluster: DrillCluster, production: Production, restored: RestoreReport, sites: SitePlan) -> None:
         plan = history_of(restored).plan

@@ -32,6 +32,7 @@ from drkit.cluster.workloads.pod_specs import selects
 from drkit.common.text_format import join_host_port
 from drkit.common.waiting import run_within
 from drkit.config.health_section import HealthUrl
+from drkit.config.model import Config
 from drkit.restore.rehearsal.production import Production
 from drkit.restore.rehearsal.record import SYSTEM
 from drkit.target.providers.hetzner.project import SERVICE_UID_LABEL
@@ -89,11 +90,13 @@ class SiteResult(NamedTuple):
     has_answer: bool = True
 
 
-def plan_sites(production: Production, health_urls: Sequence[HealthUrl]) -> SitePlan:
+def plan_sites(production: Production, config: Config) -> SitePlan:
     """Return a site for each public name that answered at the backup, and for each health URL of the cluster."""
     traffic = recorded_traffic(production.topology)
     names = {name.name: name for name in traffic.names}
     routes = production.routes
+
+    health_urls = config.health_or(traffic.working_urls())
 
     plan = SitePlan(not_tested=[f"some public names: {problem}" for problem in traffic.problems])
     for check in health_urls:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from operator import not_
 from typing import Final
+from urllib.parse import urlsplit
 
 from drkit.cluster.health_urls import check_any_address, resolve_url
 from drkit.cluster.kube import fields
@@ -35,7 +36,7 @@ from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.readiness import unready_reason
 from drkit.sources.objects.restore.running_cluster import Difference, find_differences, find_final_differences
 from drkit.sources.objects.restore.selection import config_selectors
-from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import StepResult
@@ -78,6 +79,7 @@ class FindSettingsReaders(Step):
     """Precedes the objects, because afterwards nothing shows which of them were reverted."""
 
     action = "find-readers"
+    instead_of_done = RESULT_IS_NEEDED
     title = "find the pods that read a Secret or ConfigMap which is reverted"
     category = StepCategory.OBJECTS
 
@@ -202,7 +204,11 @@ class CheckApplications(Step):
         has_traffic = not call.context.policies.fills_new_cluster
         if has_traffic and not unready:
             namespaces = {*call.context.plan.namespaces, *(workload.namespace for workload in workloads)}
-            _check_sites(call, _sites_of(namespaces, call.context.config.health, read_routes(api)))
+            routes = read_routes(api)
+            routed_hosts = {route.host for route in routes}
+
+            still_routed = [url for url in call.context.plan.sites if urlsplit(url).hostname in routed_hosts]
+            _check_sites(call, _sites_of(namespaces, call.context.config.health_or(still_routed), routes))
 
 
 def _affected_workloads(context: RestoreContext, cluster: ClusterPods) -> set[Ref]:

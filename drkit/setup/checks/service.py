@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from drkit.availability.drill.faults import revert_timer
 from drkit.availability.drill.faults.revert_watchdog import watchdog_obstacle
 from drkit.availability.drill.scenario_files import find_scenarios, load_scenarios
-from drkit.cluster.health_urls import check_health_url
+from drkit.cluster.health_urls import check_any_address, resolve_url
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
@@ -22,7 +21,6 @@ from drkit.common.findings import Finding
 from drkit.config.health_section import HealthUrl
 from drkit.config.model import Config
 from drkit.config.sections import LOCAL_WATCHDOG
-from drkit.setup.discover import probe_url
 from drkit.target.providers.hetzner.project import cloud_endpoint
 from drkit.target.providers.plugins import is_disposable
 
@@ -41,22 +39,11 @@ def health_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_health(health: HealthUrl, fixed_address: str | None) -> Finding:
-    if fixed_address:
-        return _check_health_at(health, fixed_address, hint="deploy the application")
+    addresses = [fixed_address] if fixed_address else resolve_url(health.url)
 
-    if health.is_tcp and (host := urlsplit(health.url).hostname):
-        return _check_health_at(health, host, hint=_HEALTH_HINT)
-
-    response = probe_url(health.url)
-    if not response.healthy:
-        return warning(response.message, _HEALTH_HINT)
-    return passed(response.message)
-
-
-def _check_health_at(health: HealthUrl, host: str, *, hint: str) -> Finding:
-    if problem := check_health_url(health, host):
-        return warning(problem, hint)
-    return passed(f"healthy at {host}")
+    if problem := check_any_address(health, addresses):
+        return warning(problem, "deploy the application" if fixed_address else _HEALTH_HINT)
+    return passed(f"healthy at {fixed_address or health.host}")
 
 
 def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from drkit.cluster.health_urls import SiteAnswer
+from drkit.cluster.health_urls import MAX_SITES, SiteAnswer
 from drkit.cluster.topology import ClusterTopology
 from drkit.common.values import Value
 
@@ -110,6 +110,15 @@ class RecordedTraffic(Value):
     """Those of Services. A router or a private DNS server may lead there, which no public name shows."""
     problems: tuple[str, ...] = ()
     """Why names may be missing, such as a DNS provider that did not answer."""
+
+    def working_urls(self) -> tuple[str, ...]:
+        """Return a URL for each name that only the cluster serves, and that has answered without an error."""
+        own_names = [
+            name for name in self.names if all(item.kind is not EntranceKind.OUTSIDE for item in name.entrances)
+        ]
+        answers = [name.answer for name in own_names if name.answer and name.answer.is_healthy]
+
+        return tuple(answer.url for answer in answers)[:MAX_SITES]
 
 
 def recorded_traffic(topology: ClusterTopology) -> RecordedTraffic:

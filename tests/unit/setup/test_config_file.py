@@ -19,8 +19,9 @@ from drkit.common.values import Ref
 from drkit.config.loader import load_config
 from drkit.config.model import Config, config_schema
 from drkit.setup.config_file import make_passphrase, render_config, write_config
-from drkit.setup.discover import DiscoveredCluster, ProbedUrl, SshLogin
+from drkit.setup.discover import DiscoveredCluster
 from drkit.setup.hetzner_project import DiscoveredProject, match_project
+from drkit.setup.node_logins import SshLogin
 from tests.support import ROOT
 from tests.support.cluster_views import make_node
 from tests.support.discovered_cluster import REFERENCE
@@ -63,9 +64,6 @@ FOUND = st.builds(
         max_size=3,
     ).map(tuple),
     postgres=st.dictionaries(TRICKY_TEXT.map(Ref.parse), st.lists(TRICKY_TEXT, max_size=2), max_size=2),
-    health_urls=st.lists(
-        st.builds(ProbedUrl, url=TRICKY_TEXT, healthy=st.booleans(), message=TRICKY_TEXT), max_size=2
-    ).map(tuple),
     project=st.one_of(
         st.none(),
         st.builds(
@@ -104,7 +102,7 @@ def test_arbitrary_names_render_a_valid_configuration(discovered: DiscoveredClus
     assert [(server.name, server.address) for server in config.cluster.servers] == [
         (name.replace("\ud800", "\ufffd"), address.replace("\ud800", "\ufffd")) for name, address in expected
     ]
-    assert len(config.health) == sum(page.healthy for page in discovered.health_urls)
+    assert not config.health
     assert bool(config.targets) == (discovered.project is not None and bool(servers))
 
 
@@ -238,7 +236,8 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
 
     found = match_project(project, machines)  # type: ignore[arg-type]  # malformed API response
 
-    assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net")
+    addresses = {"k3s-mgr": "", "other-name": "192.0.2.11"}
+    assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net", addresses)
     assert match_project(project, machines[:0]) is None  # type: ignore[arg-type]
 
 

@@ -51,7 +51,7 @@ from drkit.availability.drill import history
 from drkit.availability.drill.baseline import DrillBaseline, accept_baseline, baseline_file
 from drkit.availability.drill.refusals import check_forceable
 from drkit.availability.drill.revert import api_is_up, lock_drills
-from drkit.availability.drill.target_cluster import DrillCluster, open_target_cluster
+from drkit.availability.drill.target_cluster import DrillCluster, open_target_cluster, with_found_sites
 from drkit.availability.drill.verdict import PASSED, Verdict
 from drkit.cluster import addons
 from drkit.cluster.declared_patches import DRIFTED, check_patches, select_drifted
@@ -120,7 +120,7 @@ class FailoverRevert(Value):
 def open_cluster(config_file: Path | None, reporter: Reporter) -> DrillCluster:
     """Load drkit.yaml, from its default places if ``config_file`` is None, and connect to its cluster."""
     config, file = read_own_config(config_file)
-    return open_target_cluster(config, file.resolve(), reporter)
+    return with_found_sites(open_target_cluster(config, file.resolve(), reporter))
 
 
 def preview_failover(cluster: DrillCluster, request: FailoverRequest) -> FailoverReport:

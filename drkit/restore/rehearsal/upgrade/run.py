@@ -102,7 +102,7 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
 
     preparation = prepare(site, request.restore, Operation.RESTORE, reporter)
     effects = UpgradeEffects(read_backed_up_objects(preparation))
-    sites = plan_sites(read_production(preparation), site.config.health).sites
+    sites = plan_sites(read_production(preparation), site.config).sites
 
     # A version can be checked before any machine costs money. A binary reports its version only on a node.
     if isinstance(request.k3s, str):

@@ -290,7 +290,7 @@ def test_ready_pods_are_selected_by_labels_and_namespace() -> None:
 @pytest.mark.parametrize(
     ("probe", "without", "message"),
     [
-        ({"kind": "http"}, {"health": ()}, "no URL configured"),
+        ({"kind": "http"}, {"health": ()}, "no URL is configured"),
         ({"kind": "http"}, {"health": ("https://u:p@docfast.example/",)}, "no password"),
         ({"kind": "sql-write"}, {"postgres": ()}, "no CloudNativePG cluster"),
         ({"kind": "sql-write", "through": "pooler"}, {"poolers": ()}, "has no pooler"),

@@ -11,10 +11,10 @@ from drkit.cluster.health_urls import SiteAnswer, request_site
 from drkit.cluster.topology import ClusterTopology
 from drkit.cluster.views.network import IngressView
 from drkit.common.values import to_document
-from drkit.config.health_section import HealthUrl
 from drkit.restore.rehearsal.production import Production
 from drkit.restore.rehearsal.sites import SitePlan, judge_answer, plan_sites
 from drkit.target.traffic.model import Entrance, EntranceKind, PublicName, RecordedTraffic
+from tests.support.restore.step_runner import make_config
 
 HOST = "shop.example.org"
 LOGIN = SiteAnswer(url=f"https://{HOST}/", status=401, has_valid_certificate=True)
@@ -36,7 +36,7 @@ def plan(name: PublicName, *health: str) -> SitePlan:
     }
 
     production = Production(topology=topology, applications=(), objects={IngressView.resource.path: [ingress]})
-    return plan_sites(production, [HealthUrl(url=url) for url in health])
+    return plan_sites(production, make_config(health=[{"url": url} for url in health]))
 
 
 def test_request_arrives_as_from_the_load_balancer() -> None:
