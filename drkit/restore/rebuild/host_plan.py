@@ -16,6 +16,7 @@ from drkit.cluster.topology import recorded_host
 from drkit.common.text_format import join_truncated, printable_name
 from drkit.restore.rebuild.host_features import FEATURES
 from drkit.restore.rebuild.host_steps import CreateDisk, CreateMountPoint, RunHostSetup, SetUpHost
+from drkit.restore.rebuild.vpn_steps import RestoreTailscale
 from drkit.sources.k3s.details import ServerFilesDetails, source_node
 from drkit.sources.k3s.host import files
 from drkit.sources.volumes.outside_storage import local_disk_bytes
@@ -89,13 +90,16 @@ def plan_features(draft: PlanDraft, machine: PlannedMachine, file_source: str, *
     return [draft.add(RestorePhase.NODES, SetUpHost(machine=machine, model=model, features=features), *needs)]
 
 
-def name_the_rest(draft: PlanDraft, file_sources: Mapping[PlannedMachine, str]) -> None:
-    """Add the manual steps, and the notes about the hosts."""
+def plan_the_rest(draft: PlanDraft, file_sources: Mapping[PlannedMachine, str]) -> None:
+    """Add what has to wait until the old nodes are off, the manual steps, and the notes about the hosts."""
     if is_disposable(draft.target.provider):
         return
 
     nodes_by_item: dict[tuple[str, str], list[str]] = defaultdict(list)
     for machine, source in file_sources.items():
+        if _can_restore_tailscale(draft, machine, source) and draft.policies.succeeds_old_cluster:
+            draft.add(RestorePhase.OLD_STORAGE, RestoreTailscale(machine=machine))
+
         for item in _not_recreated(draft, machine, source):
             nodes_by_item[item].append(machine.old_node)
 
@@ -109,6 +113,20 @@ def name_the_rest(draft: PlanDraft, file_sources: Mapping[PlannedMachine, str]) 
             )
 
     _note_first_boot(draft, file_sources)
+
+
+def _can_restore_tailscale(draft: PlanDraft, machine: PlannedMachine, file_source: str) -> bool:
+    """Return whether the backup has the state of a Tailscale that ran on this very node, and not for k3s."""
+    has_state = source_node(file_source) == machine.old_node and files.TAILSCALE_STATE in _regular_files(
+        draft, file_source
+    )
+    if not has_state or ServerFilesDetails.of(draft.sources[file_source]).uses_tailscale:
+        return False
+
+    # A move, or a repair, only stops k3s on an old machine whose power drkit does not control.
+    may_still_run = (draft.policies.moves_live_cluster or draft.survey.repair) and draft.target.provider != HETZNER
+    was_connected = bool(recorded_host(draft.topology, machine.old_node).get("tailnet_addresses"))
+    return was_connected and not may_still_run and _TAILSCALE not in draft.target.host_handled
 
 
 def _mount_steps(draft: PlanDraft, machine: PlannedMachine) -> Iterator[CreateDisk | CreateMountPoint]:
@@ -131,9 +149,11 @@ def _not_recreated(draft: PlanDraft, machine: PlannedMachine, file_source: str) 
 
     host = recorded_host(draft.topology, machine.old_node)
     uses_tailscale = bool(file_source) and ServerFilesDetails.of(draft.sources[file_source]).uses_tailscale
+    gets_tailscale = uses_tailscale or _can_restore_tailscale(draft, machine, file_source)
+
     for listener in host.get("listeners", ()):
         unit = listener["name"]
-        is_restored = _RESTORED_SERVICE.fullmatch(unit) or (unit == _TAILSCALE and uses_tailscale)
+        is_restored = _RESTORED_SERVICE.fullmatch(unit) or (unit == _TAILSCALE and gets_tailscale)
         if not is_restored:
             yield unit, f"{unit} (port {listener['port']})"
 

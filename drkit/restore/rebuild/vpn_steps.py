@@ -1,7 +1,8 @@
 """The steps that connect the new machines through WireGuard or Tailscale, before k3s is configured on them.
 
-A rebuild has such a step only if the old nodes' files show that VPN. A rehearsal stays out of the *tailnet*, the user's
-Tailscale network, where its nodes would compete for the routes of the live cluster.
+A rebuild has such a step only if the old nodes' files show that VPN. Tailscale that k3s does not log in to comes back
+later, once the old node is off. A rehearsal stays out of the *tailnet*, the user's Tailscale network, where its nodes
+would compete for the routes of the live cluster.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.restore.rebuild import install_k3s
 from drkit.restore.rebuild.install_k3s import run_script
-from drkit.restore.rebuild.node_setups import JoinedTailnet, NodeSetups, WriteNodeFiles
+from drkit.restore.rebuild.node_setups import JoinedTailnet, MachineStep, NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.details import ServerFilesDetails
+from drkit.sources.k3s.host.files import TAILSCALE_STATE
 from drkit.sources.k3s.network import tailscale
 from drkit.sources.k3s.network.tailscale import TailscaleLogin
 from drkit.sources.k3s.network.wireguard import MeshInterface, mesh_files
@@ -62,6 +64,20 @@ if ! tailscale status --json | grep -q '"BackendState": "Running"'; then
     cat >"$key" && tailscale up --auth-key="file:$key" --timeout=60s --reset "$@" >&2 || exit 1
 fi
 tailscale status --json --peers=false
+"""
+
+# The state comes from stdin, and $1 is its path. A machine that is in a tailnet already keeps its own identity.
+_RESTORE_STATE_SCRIPT = """
+is_running() { tailscale status --json | grep -q '"BackendState": "Running"'; }
+is_running && exit 0
+
+systemctl stop tailscaled && install -D -m 600 /dev/stdin "$1" && systemctl start tailscaled || exit 1
+for attempt in $(seq 30); do
+    is_running && exit 0
+    sleep 2
+done
+echo 'tailscaled does not log in with the backed-up state; its key may have expired' >&2
+exit 1
 """
 
 
@@ -168,6 +184,24 @@ class JoinTailnet(Step):
         return JoinedTailnet(addresses=addresses)
 
 
+class RestoreTailscale(MachineStep):
+    """Gives a machine the identity of its old node in the tailnet. Two machines with one key would drop each other."""
+
+    action = "tailscale-state"
+    title = "install Tailscale, with the old node's name and addresses"
+    category = StepCategory.MACHINES
+
+    def run(self, call: StepCall) -> None:
+        node = self.node(call)
+        state = call.context.shared(NodeSetups).old_nodes()[self.machine.name].files[TAILSCALE_STATE]
+
+        try:
+            _install_tailscale(node, call.context)
+            run_script(node, _RESTORE_STATE_SCRIPT, TAILSCALE_STATE, stdin=state.content, deadline=_LOGIN_SECONDS)
+        except RestoreFailed as error:
+            call.partial(f"Tailscale on {self.machine.name}", reason=error.message, retry="run tailscale up there")
+
+
 def _has_joined(context: RestoreContext) -> bool:
     """Return whether an earlier attempt has logged the machines in. The keys then no longer need to work."""
     return bool(context.results_of(JoinedTailnet))
@@ -200,7 +234,7 @@ def _install_tailscale(node: Node, context: RestoreContext) -> None:
     try:
         run_script(node, _INSTALL_TAILSCALE_SCRIPT, url, stdin=script, deadline=_INSTALL_SECONDS)
     except RestoreFailed as error:
-        hint = f"install it on the machine, or set targets.{context.plan.target}.tailscale.installer; then --resume"
+        hint = f"install it on the machine, or set targets.{context.plan.target}.tailscale.installer"
         raise RestoreFailed(f"cannot install Tailscale: {error.message}", hint) from error
 
 
@@ -214,7 +248,7 @@ def _log_in(node: Node, login: TailscaleLogin, context: RestoreContext) -> tuple
     try:
         status = run_script(node, _LOGIN_SCRIPT, *arguments, stdin=login.key.encode(), deadline=_LOGIN_SECONDS)
     except RestoreFailed as error:
-        hint = f"if the key is refused, {_key_hint(context)}; then --resume"
+        hint = f"if the key is refused, {_key_hint(context)}"
         raise RestoreFailed(f"cannot log in to Tailscale: {error.message}", hint) from error
 
     return tuple(json.loads(status)["TailscaleIPs"])

@@ -17,7 +17,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET, LiveTarget, Server
-from drkit.restore.rebuild.host_plan import name_the_rest
+from drkit.restore.rebuild.host_plan import plan_the_rest
 from drkit.restore.rebuild.node_plan import choose_file_source, prepare_machines
 from drkit.restore.rebuild.node_setups import DATASTORE, WriteNodeFiles, has_wireguard
 from drkit.restore.rebuild.node_steps import EnableManifests, JoinCluster, RestoreDatastore, StartApi, StartK3sServer
@@ -149,7 +149,7 @@ def _prepare(
     if draft.machines:
         for step in provision_steps(draft):
             add(step, *step.needs, *fenced)
-        name_the_rest(draft, file_sources)
+        plan_the_rest(draft, file_sources)
         prepared = prepare_machines(draft, file_sources)
 
     for server in kept_servers:

@@ -10,7 +10,7 @@ from ipaddress import ip_address, ip_interface, ip_network
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.inventory import machine_addresses, node_ip_addresses
-from drkit.cluster.topology import ClusterTopology, RecordedNode, hetzner_resources, recorded_facts
+from drkit.cluster.topology import ClusterTopology, RecordedNode, hetzner_resources, recorded_facts, recorded_host
 from drkit.target.machines import ip_family
 from drkit.target.providers.base import WEB_PORTS
 from drkit.target.providers.hetzner import project
@@ -58,6 +58,7 @@ class Entrances:
             *_virtual_entrances(topology, services),
             *_interface_entrances(topology),
             *_tailnet_entrances(services),
+            *_inner_entrances(topology, services),
         ]
         self._networks = [(ip_network(entrance.address, strict=False), entrance) for entrance in known]
         self._tunnels = {connector.address: connector.workload for connector in connectors}
@@ -190,6 +191,22 @@ def _tailnet_entrances(services: Iterable[Object]) -> Iterator[Entrance]:
         if any(value.endswith(_TAILNET_DOMAIN) for value in published):
             for address in filter(ip_family, published):
                 yield Entrance(kind=EntranceKind.TUNNEL, address=address, owner=_describe_service(service))
+
+
+def _inner_entrances(topology: ClusterTopology, services: Iterable[Object]) -> Iterator[Entrance]:
+    """Yield the addresses that only a VPN leads to. A rebuild keeps them: cluster IPs, and the nodes' in a tailnet."""
+    for service in services:
+        for address in filter(ip_family, fields.items(service, "spec", "clusterIPs")):
+            yield Entrance(kind=EntranceKind.TUNNEL, address=address, owner=f"to {_describe_service(service)}")
+
+    for node in topology.get("nodes", ()):
+        in_tailnet = set(filter(ip_family, recorded_host(topology, node["name"]).get("tailnet_addresses", ())))
+        if in_tailnet & node_ip_addresses([node]):  # k3s logs its new nodes in, and they get new addresses
+            continue
+
+        for address in sorted(in_tailnet):
+            if not ip_address(address).is_global:  # a node must not be able to claim the address of a site
+                yield Entrance(kind=EntranceKind.TUNNEL, address=address, owner=f"to node {node['name']}")
 
 
 def _describe_service(service: Object) -> str:

@@ -327,6 +327,15 @@ def test_service_in_a_tailnet_is_a_tunnel(owner: Owner) -> None:
     assert outcome(owner.shop(service)) == Move.DNS
 
 
+def test_cluster_ip_of_a_service_needs_no_change(owner: Owner) -> None:
+    owner.add(SHOP, "A", "10.43.0.80")
+    service = balanced_service()
+    assert outcome(owner.shop(service)) != Move.TUNNEL
+
+    service.setdefault("spec", {})["clusterIPs"] = ["10.43.0.80"]
+    assert outcome(owner.shop(service)) == Move.TUNNEL
+
+
 def test_settings_of_a_pod_cannot_keep_a_listed_name_from_moving(owner: Owner) -> None:
     owner.has_token = False
     owner.add(SHOP, "A", NODE, proxied=True)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.sources.k3s.host.files import TAILSCALE_STATE
 from tests.support.hollow.servers import HollowServer
 from tests.support.k3s.hosts import BIN, SELINUX_STORE, Files, add_files
 
@@ -30,6 +31,15 @@ cp -r "/opt/packages/$package/." /
 for path in $(grep -o '^/[^ ]*' /etc/exports); do stat "$path" >/dev/null; done
 grep ^/ /etc/exports | install -D /dev/stdin {SERVED_EXPORTS}
 """,
+}
+
+# It is logged in exactly if it has a state, and that state is its address.
+TAILSCALE: Files = {
+    f"{BIN}/tailscale": f"""#!/bin/sh
+[ "$1" != ip ] || exec cat {TAILSCALE_STATE}
+[ ! -f {TAILSCALE_STATE} ] || echo '"BackendState": "Running"'
+""",
+    "/etc/systemd/system/tailscaled.service": IDLE_UNIT,
 }
 
 # The snapshot that kube-hetzner builds with Packer: all packages, and none of the settings from its cloud-init.

@@ -16,6 +16,8 @@ UPDATES = "/etc/transactional-update.conf"
 """Says how MicroOS reboots after an update. kube-hetzner leaves that to kured."""
 NETWORK_MANAGER = ("/etc/NetworkManager/conf.d/*cni*.conf",)
 """Keeps NetworkManager away from the interfaces of the pod network."""
+TAILSCALE_STATE = "/var/lib/tailscale/tailscaled.state"
+"""Has the node's key and settings. With it, a new machine has the old name and addresses in the tailnet."""
 
 # The policy store is in one of two places. Priority 400 has the modules that were installed by hand (semodule(8)).
 SELINUX_MODULES = ("/var/lib/selinux/*/active/modules/400/*/cil", "/etc/selinux/*/active/modules/400/*/cil")
@@ -34,6 +36,7 @@ PATTERNS = (
     *SELINUX_MODULES,
     *SELINUX_BOOLEANS,
     SELINUX_CONFIG,
+    TAILSCALE_STATE,
 )
 
 

@@ -45,6 +45,8 @@ sed -n -e 's|^[[:space:]]*"\(/[^"]*\)".*|\1|p;t' -e 's|^[[:space:]]*\(/[^[:space
     /etc/exports /etc/exports.d/*.exports 2>/dev/null |
     while read -r path; do stat -L -c '%u:%g %a %n' -- "$path"; done
 next
+timeout 10 tailscale ip 2>/dev/null
+next
 [ -d /run/systemd/system ] || exit 0
 sockets=$(ss --no-header --listening --tcp --numeric --processes) || exit 1
 echo "$sockets" | while read -r _ _ _ address _ users; do
@@ -87,7 +89,7 @@ def inspect_host(node: Node, ssh: SshConfig) -> RecordedHost:
 
 
 def _parse(output: str, ssh: SshConfig) -> RecordedHost:
-    devices, mount_table, fstab, mount_units, units, clients, exports, sockets = output.split("\0")
+    devices, mount_table, fstab, mount_units, units, clients, exports, tailnet, sockets = output.split("\0")
 
     disks = [device for device in json.loads(devices)["blockdevices"] if device["type"] == "disk"]
     mounted = _mounts_by_path(mount_table)
@@ -106,6 +108,7 @@ def _parse(output: str, ssh: SshConfig) -> RecordedHost:
         units=sorted(set(units.split()))[:_MAX_ENTRIES],
         storage_clients=clients.split()[:_MAX_ENTRIES],
         exports=[_parse_export(line) for line in exports.splitlines()[:_MAX_ENTRIES]],
+        tailnet_addresses=tailnet.split()[:_MAX_ENTRIES],
         listeners=_parse_listeners(sockets.splitlines()[:_MAX_ENTRIES]),
     )
 
