@@ -30,7 +30,7 @@ from drkit.config.sections import Server
 from drkit.restore.rebuild.autoscaler import plan_autoscaler, without_autoscaled
 from drkit.restore.rebuild.etcd_steps import InstallEtcd, RestoreExternalEtcd, choose_etcd_members, choose_etcd_source
 from drkit.restore.rebuild.firewall_steps import plan_firewalls
-from drkit.restore.rebuild.host_plan import name_the_rest, plan_before_k3s, plan_features
+from drkit.restore.rebuild.host_plan import plan_before_k3s, plan_features, plan_the_rest
 from drkit.restore.rebuild.isolation_steps import IsolateMachines, ProveIsolation
 from drkit.restore.rebuild.node_setups import DATASTORE, WriteNodeFiles, has_wireguard
 from drkit.restore.rebuild.node_steps import (
@@ -57,6 +57,7 @@ from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import RestoreMode
 from drkit.target.gate.admission_policy import OLDEST_KUBERNETES
+from drkit.target.gate.injected_pods import ReadmitPods
 from drkit.target.gate.rebuild_steps import CloseGate, OpenGate
 from drkit.target.infrastructure import SSH, provider_name
 from drkit.target.machines import assign_old_nodes, machine_step_id
@@ -87,7 +88,7 @@ def plan_nodes(draft: PlanDraft) -> None:
     if datastore is DatastoreType.EXTERNAL_ETCD:
         draft.etcd_members = choose_etcd_members(draft)
 
-    name_the_rest(draft, file_sources)
+    plan_the_rest(draft, file_sources)
     name_sealed_stores(draft)
     name_pinned_workloads(draft)
     prepared = prepare_machines(draft, file_sources)
@@ -103,6 +104,7 @@ def plan_nodes(draft: PlanDraft) -> None:
 
     plan_staged_images(draft)
     plan_autoscaler(draft)
+    draft.add(RestorePhase.ADMISSION, ReadmitPods())
     opened = draft.add(RestorePhase.RELEASE, OpenGate(rehearsal_expires=draft.request.expires))
     if not draft.policies.isolates_workloads:
         draft.add(RestorePhase.RELEASE, EnableManifests(), opened)

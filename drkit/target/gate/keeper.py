@@ -141,8 +141,8 @@ class Gatekeeper:
             pending = [pod for pod in verdicts.pods if _is_worth_replacing(pod, old, new)]
             if freed or pending:
                 wait_until_enforced(api, new)
-                _wake_controllers(api, freed)
-                _replace_pending_pods(api, pending)
+                wake_controllers(api, freed)
+                replace_pending_pods(api, pending)
             new = _recreate_stopped_pods(api, new)
 
             if new.stage is GateStage.WAITING and new.is_open:
@@ -230,7 +230,7 @@ class Gatekeeper:
             self._thread.join(_REVIEW_SECONDS)  # a request to a lost API server must not delay the exit
 
 
-def _wake_controllers(api: KubeApi, expected_pods: Iterable[Object]) -> None:
+def wake_controllers(api: KubeApi, expected_pods: Iterable[Object]) -> None:
     """Make the controllers of refused pods try again now. Their pause doubles with each refusal, up to 16 minutes.
 
     Any change of its object wakes a controller, so an annotation is added and removed.
@@ -255,22 +255,26 @@ def _is_released(pod: Object, old: Gate, new: Gate) -> bool:
 
 def _is_worth_replacing(pod: Object, old: Gate, new: Gate) -> bool:
     """Return whether a pod has waited for data, and would at once get a replacement that passes the new gate."""
+    data_has_arrived = (old.stage, old.awaits) != (new.stage, new.awaits)
+    replacement_passes = not new.closes(fields.namespace(pod)) or name_prefix(pod) in new.passes.prefixes
+
+    return can_be_replaced(pod) and old.holds(pod) and data_has_arrived and replacement_passes
+
+
+def can_be_replaced(pod: Object) -> bool:
+    """Return whether a pod waits for a node, and nothing is lost if its controller has to create it again."""
     owner = controller_identity(pod)
     if owner is None or is_expected(pod) or is_on_node(pod):
         return False
 
     # The claim of an ephemeral volume is deleted with its pod, and may just have been restored.
-    if any("ephemeral" in volume for volume in fields.items(pod, "spec", "volumes")):
-        return False
+    has_ephemeral_volume = any("ephemeral" in volume for volume in fields.items(pod, "spec", "volumes"))
 
-    kind, namespace, _name = owner
-    data_has_arrived = (old.stage, old.awaits) != (new.stage, new.awaits)
-    replacement_passes = not new.closes(namespace) or name_prefix(pod) in new.passes.prefixes
-
-    return kind in _REPLACING_KINDS and old.holds(pod) and data_has_arrived and replacement_passes
+    kind, _namespace, _name = owner
+    return kind in _REPLACING_KINDS and not has_ephemeral_volume
 
 
-def _replace_pending_pods(api: KubeApi, pods: Iterable[Object]) -> None:
+def replace_pending_pods(api: KubeApi, pods: Iterable[Object]) -> None:
     """Delete the pods that have no node yet. The scheduler delays a refused pod for up to ten seconds."""
     for pod in pods:
         path = PODS.object_path(*fields.namespaced_name(pod))

@@ -40,6 +40,35 @@ spec:
             - {weight: 100, preference: {matchExpressions: [{key: preferred, operator: Exists}]}}
 """
 
+INJECTOR = """
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: injector, namespace: default}
+spec:
+  selector: {matchLabels: {app: injector}}
+  template:
+    metadata: {labels: {app: injector}}
+    spec: {containers: [{name: injector, image: "injector:1"}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: injector, namespace: default}
+spec: {selector: {app: injector}, ports: [{port: 443}]}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata: {name: injector}
+webhooks:
+  - name: injector.example.org
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: 1
+    objectSelector: {matchLabels: {app: gallery}}
+    clientConfig: {service: {namespace: default, name: injector}}
+    rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
+"""
+
 
 def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, network: HollowNetwork) -> None:
     old = network.boot("old")
@@ -59,7 +88,7 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
     assert re.search(r"shop +the last .* of files", status)
 
     old.run("install --directory --owner=1234 --mode=700 /mnt/photos; cat >/mnt/photos/cat.jpg", ORDERS)
-    old.run("k3s kubectl apply --filename=-", GALLERY)
+    old.run("k3s kubectl apply --filename=-", f"{GALLERY}---{INJECTOR}")
     assert "new, and backed up from now on: volumes/default/hostpath_mnt_photos" in owner.run("backup").out
 
     old.lose()
@@ -77,6 +106,10 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
 
     spare.run("k3s kubectl rollout status --timeout=180s deployment/gallery")
     assert spare.run(f"cat {STARTED_PODS}/default_gallery-* | sort --unique") == "cat.jpg\n"
+
+    (gallery,) = spare.objects("pods --selector=app=gallery").values()
+    (injector,) = spare.objects("pods --selector=app=injector").values()
+    assert gallery["metadata"]["creationTimestamp"] > injector["metadata"]["creationTimestamp"], "admitted once more"
 
 
 @pytest.mark.hours

@@ -1,0 +1,107 @@
+"""The step that gives the waiting pods their sidecars.
+
+The gate keeps a pod from a node, but not from being created. So a rebuild's pods are admitted while the *injectors*,
+the webhooks that change new pods, are still down. Those of Linkerd and Dapr then let a pod pass unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+from operator import not_
+from typing import Final
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, Object, list_if_served
+from drkit.cluster.views.network import ServiceView
+from drkit.cluster.workloads.cluster_pods import ClusterPods, is_on_node
+from drkit.cluster.workloads.pod_specs import controller_identity, selects
+from drkit.common.values import Ref
+from drkit.common.waiting import poll
+from drkit.steps.base import Step, StepCall, StepCategory
+from drkit.target.admin_api import admin_api
+from drkit.target.gate.keeper import can_be_replaced, gatekeeper, replace_pending_pods, wake_controllers
+
+_WEBHOOKS: Final = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations"
+_READY_SECONDS: Final = 180.0
+"""Includes pulling the injector's image."""
+_REPLACE_SECONDS: Final = 30.0
+
+
+class ReadmitPods(Step):
+    """Waits for the injectors, and then replaces the pods that wait at the gate."""
+
+    action = "readmit-pods"
+    title = "recreate the waiting pods once the webhooks that add sidecars are ready"
+    category = StepCategory.OBJECTS
+
+    def run(self, call: StepCall) -> None:
+        api = admin_api(call)
+        injectors = _find_injectors(api)
+        if not injectors:
+            return
+
+        gatekeeper(call)  # lets the injectors start
+        for service in poll(partial(_find_unready, api, injectors), until=not_, seconds=_READY_SECONDS):
+            _report_unready(call, service)
+
+        cluster = ClusterPods(api)
+        waiting = [pod for pod in cluster.existing() if can_be_replaced(pod)]
+        replace_pending_pods(api, waiting)
+
+        # An injector that fails closed has refused the pods of these.
+        with_pods = {controller_identity(pod) for pod in cluster.existing()}
+        wake_controllers(api, [pod for pod in cluster.expected() if controller_identity(pod) not in with_pods])
+
+        poll(partial(_are_replaced, api, waiting), seconds=_REPLACE_SECONDS)
+
+
+def _report_unready(call: StepCall, service: Ref) -> None:
+    what = f"what the webhook behind Service {service} adds to pods"
+    reason = f"it had no ready pod after {_READY_SECONDS:.0f} s"
+
+    if call.context.policies.isolates_workloads:  # it may need the internet, and is judged like any workload
+        call.warn(f"{what} is missing: {reason}")
+    else:
+        call.partial(
+            what, reason=reason, retry="once it runs, restart the workloads that need it: kubectl rollout restart"
+        )
+
+
+def _find_injectors(api: KubeApi) -> set[Ref]:
+    """Return the Services of the webhooks that may change a new pod."""
+    webhooks = [webhook for found in list_if_served(api, _WEBHOOKS) for webhook in fields.items(found, "webhooks")]
+    services = [fields.mapping(webhook, "clientConfig", "service") for webhook in webhooks if _sees_new_pods(webhook)]
+
+    return {Ref(service["namespace"], service["name"]) for service in services if service}
+
+
+def _sees_new_pods(webhook: Object) -> bool:
+    def has(rule: Object, key: str, *values: str) -> bool:
+        return not {"*", *values}.isdisjoint(fields.items(rule, key))
+
+    return any(
+        has(rule, "apiGroups", "") and has(rule, "resources", "pods", "*/*") and has(rule, "operations", "CREATE")
+        for rule in fields.items(webhook, "rules")
+    )
+
+
+def _find_unready(api: KubeApi, injectors: Collection[Ref]) -> list[Ref]:
+    """Return the injectors that have no ready pod yet. One without any pod is a leftover, or is scaled to zero."""
+    cluster = ClusterPods(api)
+    services = [item for item in cluster.objects(ServiceView.resource) if fields.namespaced_name(item) in injectors]
+
+    unready = []
+    for service in services:
+        pods = [pod for pod in cluster.existing() if selects(service, pod)]
+        if pods and not any(fields.has_condition(pod, "Ready") for pod in pods):
+            unready.append(Ref(*fields.namespaced_name(service)))
+
+    return unready
+
+
+def _are_replaced(api: KubeApi, old_pods: Collection[Object]) -> bool:
+    old_uids = {pod["metadata"]["uid"] for pod in old_pods}
+    current = [pod for pod in ClusterPods(api).existing() if pod["metadata"]["uid"] not in old_uids or is_on_node(pod)]
+
+    return {controller_identity(pod) for pod in old_pods} <= {controller_identity(pod) for pod in current}
