@@ -55,6 +55,7 @@ nav:
       - PostgreSQL: guides/databases.md
       - Kubernetes objects: guides/objects.md
       - Load balancers: guides/load-balancers.md
+      - Without drkit: guides/without-drkit.md
   - Rehearse:
       - A rebuild: guides/rehearsals.md
       - Drills: guides/drills.md
