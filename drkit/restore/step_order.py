@@ -43,6 +43,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     nodes = graph.add(phases[RestorePhase.CLOSE_GATE], after=nodes)
     objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
     objects = graph.add(phases[RestorePhase.POD_NETWORK], after=objects)
+    objects = graph.add(phases[RestorePhase.ADMISSION], after=objects)
 
     objects = graph.add(phases[RestorePhase.PRELOAD], after=objects)
     final_backup = graph.add(phases[RestorePhase.FINAL_BACKUP], after=objects) if is_move else ()
@@ -73,8 +74,8 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     connected = graph.add([CheckPodNetwork()] if draft.mode.is_rebuild else (), after=running, awaits=released)
     if takes_over:
         cutover = plan_cutover(draft)
-        serving = graph.add(cutover.serving, after=connected, awaits=released)
-        moved = graph.add(cutover.dns, after=serving, awaits=verified)
+        moved = graph.add(cutover.balancers, after=connected)
+        moved = graph.add(cutover.dns, after=moved)
         graph.add(cutover.comparison, after=moved + verified)
 
     graph.add(phases[RestorePhase.HANDOVER], after=verified)

@@ -1,7 +1,7 @@
 """The last step of a cutover: each public name has to answer as it did at the backup.
 
 A name that does not makes the restore partial, but stops nothing. The old cluster is off by now, so one broken site is
-no reason to keep the users of all others away. Only the health URLs can hold the traffic back.
+no reason to keep the users of all others away.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated
 from drkit.restore.cutover.fencing import traffic_plan
 from drkit.restore.cutover.new_addresses import NewAddresses
-from drkit.restore.cutover.site_health import SiteCheck, await_sites, check_as_user, check_health, is_checked_late
+from drkit.restore.cutover.site_health import (
+    SiteCheck,
+    await_sites,
+    check_as_user,
+    check_health,
+    health_checks,
+    needs_its_dns,
+)
 from drkit.restore.cutover.update_dns import UpdatedDns
 from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.steps.results import StepResult
@@ -28,7 +35,7 @@ class CheckPublicNames(Step):
     """Compares the answers of the public names with the backup, and lists the names that are left to the user."""
 
     action = "public-names"
-    title = "check that each public name answers as it did at the backup"
+    title = "check the health URLs, and that each public name answers as it did at the backup"
     category = StepCategory.VERIFICATION
 
     def run(self, call: StepCall) -> StepResult:
@@ -59,6 +66,8 @@ def _list_checks(call: StepCall, moves: Sequence[PlannedMove]) -> Iterator[SiteC
     context = call.context
     addresses = NewAddresses(call)
 
+    yield from health_checks(call)
+
     for planned in moves:
         name = planned.name
         if name.direct_answer:
@@ -74,7 +83,7 @@ def _list_checks(call: StepCall, moves: Sequence[PlannedMove]) -> Iterator[SiteC
             yield SiteCheck(name.name, partial(check_as_user, partial(compare_answer, name.answer), name.answer.url))
 
         for health in context.config.health:
-            if health.host == name.name and is_checked_late(planned):
+            if health.host == name.name and needs_its_dns(planned):
                 yield SiteCheck(name.name, partial(check_as_user, partial(check_health, health, name), health.url))
 
 

@@ -77,6 +77,7 @@ class Fence(Step):
     """Ensures that the old cluster is off. Even without traffic, it would keep running jobs and backups."""
 
     action = "fence"
+    instead_of_done = old_cluster.POWER_OFF_HINT
     title = "check that the old cluster is dead, or power it off"
     category = StepCategory.TRAFFIC
     always_run = True
@@ -216,7 +217,7 @@ def _conclusive_health_urls(context: RestoreContext) -> list[HealthUrl]:
     """Return the health URLs whose answer is a sign of life. A proxy redirects to its login without any cluster."""
     moves = context.shared(traffic_plan).moves
     from_proxy = {name for name, planned in moves.items() if planned.may_be_answered_by_proxy}
-    return [check for check in context.config.health if check.host not in from_proxy]
+    return [check for check in context.config.health_or(context.plan.sites) if check.host not in from_proxy]
 
 
 def _may_have_moved(context: RestoreContext, check: HealthUrl) -> bool:

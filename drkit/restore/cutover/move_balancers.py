@@ -1,4 +1,4 @@
-"""The step that points the cluster's load balancers and Floating IPs at the new machines.
+"""The steps that point the cluster's load balancers and Floating IPs at the new machines, and check them.
 
 A load balancer has to become as healthy as it was at the backup, and no healthier. A port may have been dead already,
 and with ``externalTrafficPolicy: Local`` only the nodes that run the pods ever pass the check.
@@ -9,45 +9,28 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from drkit.cluster import health_urls
-from drkit.common.errors import RestoreFailed
 from drkit.common.waiting import poll
 from drkit.restore.cutover.fencing import CutoverStep
 from drkit.restore.cutover.floating_ips import move_floating_ips
-from drkit.restore.cutover.new_addresses import MovedBalancers, NewAddresses
-from drkit.restore.cutover.site_health import NO_HEALTH_URL, patience, unless_data_is_given_up
-from drkit.steps.base import StepCall
+from drkit.restore.cutover.new_addresses import MovedBalancers
+from drkit.restore.cutover.site_health import patience
+from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.providers.base import CREATED, HEALTHY, DesiredLoadBalancer, TargetHealth
 
 
 class MoveBalancer(CutoverStep):
-    """Points all load balancers at the new machines. Fails if a port that used to work gets no healthy target."""
+    """Points all load balancers at the new machines."""
 
     action = "balancer"
-    title = "move floating IPs; wait for healthy load balancer targets"
-
-    def reason_to_wait(self, call: StepCall) -> str:
-        """Ask the nodes directly. If they give no answer, the site can be checked only through the load balancer."""
-        if not call.context.config.health:
-            return NO_HEALTH_URL
-
-        addresses = NewAddresses(call).of_nodes()
-        for check in call.context.config.health:
-            if outage := health_urls.describe_outage(check, addresses):
-                return outage
-        return ""
+    title = "move the load balancers and floating IPs"
 
     def move_traffic(self, call: StepCall) -> MovedBalancers:
         infrastructure = call.context.shared(Infrastructure)
         desired = infrastructure.desired
-        is_early = bool(call.context.loading())
 
-        # Everything moves before the first wait, so that one unhealthy load balancer holds back no other.
         moved = {balancer.name: balancer for balancer in infrastructure.provider.ensure_load_balancers(desired)}
         floating_addresses = move_floating_ips(call)
-        for balancer in desired.balancers:
-            _await_targets(call, balancer, is_early=is_early)
 
         entry = site_balancer(desired.balancers)
         if entry is None:
@@ -58,13 +41,25 @@ class MoveBalancer(CutoverStep):
         return MovedBalancers(addresses=moved[entry.name].addresses, is_new_entry=is_new_entry, by_name=moved)
 
 
+class CheckBalancers(Step):
+    """Makes the restore partial if a port that used to work gets no healthy target."""
+
+    action = "balancer-health"
+    title = "wait for healthy load balancer targets"
+    category = StepCategory.VERIFICATION
+
+    def run(self, call: StepCall) -> None:
+        for balancer in call.context.shared(Infrastructure).desired.balancers:
+            _await_targets(call, balancer)
+
+
 def site_balancer(balancers: Sequence[DesiredLoadBalancer]) -> DesiredLoadBalancer | None:
     """Return the load balancer that users most likely come through, or None if there is only that of the API."""
     candidates = [balancer for balancer in balancers if balancer.may_serve_web or not balancer.serves_api]
     return max(candidates, key=lambda balancer: (balancer.may_serve_web, balancer.public), default=None)
 
 
-def _await_targets(call: StepCall, balancer: DesiredLoadBalancer, *, is_early: bool) -> None:
+def _await_targets(call: StepCall, balancer: DesiredLoadBalancer) -> None:
     infrastructure = call.context.shared(Infrastructure)
     seconds = patience(call)
     is_announced = False
@@ -88,15 +83,14 @@ def _await_targets(call: StepCall, balancer: DesiredLoadBalancer, *, is_early: b
     if not unhealthy:
         return
 
-    # While volumes load, the ingress controller may be waiting for its own. The check of the site follows.
-    if _has_lost_port(statuses, balancer) and not is_early:
-        with unless_data_is_given_up(call):
-            raise RestoreFailed(
-                f"load balancer {balancer.name}: no healthy target after {seconds:.0f} s: {unhealthy}",
-                "check that the ingress controller runs on these nodes and passes the load balancer's health check",
-            )
-
-    call.warn(f"load balancer {balancer.name}: {unhealthy}")
+    if _has_lost_port(statuses, balancer):
+        call.partial(
+            f"load balancer {balancer.name}",
+            reason=f"no healthy target after {seconds:.0f} s: {unhealthy}",
+            retry="check that the ingress controller runs on these nodes and passes the load balancer's health check",
+        )
+    else:
+        call.warn(f"load balancer {balancer.name}: {unhealthy}")
 
 
 def unhealthy_targets(statuses: Sequence[TargetHealth], balancer: DesiredLoadBalancer) -> list[str]:

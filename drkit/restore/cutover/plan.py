@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from drkit.restore.cutover.check_names import CheckPublicNames
-from drkit.restore.cutover.move_balancers import MoveBalancer
-from drkit.restore.cutover.site_health import CheckHealth
+from drkit.restore.cutover.move_balancers import CheckBalancers, MoveBalancer
 from drkit.restore.cutover.update_dns import UpdateDns
 from drkit.steps.base import Step
 from drkit.steps.plan_draft import PlanDraft
@@ -16,10 +15,10 @@ from drkit.target.traffic.moves import TrafficPlan
 class CutoverSteps(NamedTuple):
     """The three stages of a cutover, in their order. Each may be empty."""
 
-    serving: list[Step]
-    """Move the load balancers, and check the health URLs."""
+    balancers: list[Step]
     dns: list[Step]
     comparison: list[Step]
+    """Only these look at the sites, so that no site can hold back another."""
 
 
 def plan_cutover(draft: PlanDraft) -> CutoverSteps:
@@ -30,15 +29,13 @@ def plan_cutover(draft: PlanDraft) -> CutoverSteps:
     for step, hint in traffic.manual_steps():
         draft.require_by_hand(step, hint)
 
-    serving: list[Step] = []
+    steps = CutoverSteps(balancers=[], dns=[], comparison=[])
     if traffic.moves_balancers:
-        serving.append(MoveBalancer())
-    if draft.config.health:
-        serving.append(CheckHealth(through_balancer=bool(serving), needs=tuple(step.id for step in serving)))
+        steps.balancers.append(MoveBalancer())
+        steps.comparison.append(CheckBalancers())
+    if traffic.changeable_names():
+        steps.dns.append(UpdateDns())
+    if draft.config.health or any(name.entrances or name.problem for name in traffic.recorded.names):
+        steps.comparison.append(CheckPublicNames())
 
-    has_recorded_names = any(name.entrances or name.problem for name in traffic.recorded.names)
-    return CutoverSteps(
-        serving=serving,
-        dns=[UpdateDns()] if traffic.changeable_names() else [],
-        comparison=[CheckPublicNames()] if has_recorded_names else [],
-    )
+    return steps

@@ -7,6 +7,7 @@ the target's ``dns_command``. Otherwise the report asks the user to change it.
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
@@ -14,13 +15,12 @@ from functools import partial
 from ipaddress import ip_address
 
 from drkit.common import process
-from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed, RestoreFailed
+from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, ProviderFailed, RestoreFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.process import DeadlineExceeded
 from drkit.config.model import Config
 from drkit.restore.cutover.fencing import CutoverStep, MovedTraffic, traffic_plan
 from drkit.restore.cutover.new_addresses import NewAddresses
-from drkit.restore.cutover.site_health import reason_to_hold_traffic
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.results import OldDnsRecord
 from drkit.target.infrastructure import Infrastructure
@@ -63,10 +63,8 @@ class UpdateDns(CutoverStep):
             return
 
         with _offering_manual_dns():
+            _require_program(context)
             DnsAccounts(context.config).require_access(context.shared(traffic_plan).changeable_names())
-
-    def reason_to_wait(self, call: StepCall) -> str:
-        return reason_to_hold_traffic(call)  # the health check may have passed in an earlier attempt
 
     def move_traffic(self, call: StepCall) -> UpdatedDns:
         addresses = NewAddresses(call)
@@ -74,16 +72,31 @@ class UpdateDns(CutoverStep):
 
         outcomes: dict[str, str] = {}
         by_hand = []
+        errors = []
         for name in call.context.shared(traffic_plan).changeable_names():
             for record in changed_records(name, addresses.of_name(name)):
-                with _offering_manual_dns():
+                try:
                     outcome = _update_record(call, name, record, accounts)
+                except DrkitError as error:  # the other records move first
+                    errors.append(error)
+                    continue
 
                 outcomes[f"{record.name} {record.kind}"] = outcome
                 if outcome is DnsOutcome.BY_HAND:
                     by_hand.append(record)
 
+        if errors:
+            with _offering_manual_dns():
+                raise errors[0]
+
         return UpdatedDns(records=outcomes, tasks=tuple(_tasks_for(by_hand)))
+
+
+def _require_program(context: RestoreContext) -> None:
+    """Refuse now what a new machine would otherwise notice only when the old cluster is off."""
+    command = context.target.dns_command
+    if command and shutil.which(command[0]) is None:
+        raise ConfigurationError(f"targets.{context.plan.target}.dns_command: {command[0]} not found", "install it")
 
 
 def changed_records(name: PublicName, new_addresses: Sequence[str]) -> Iterator[DnsRecordSet]:

@@ -17,7 +17,6 @@ from drkit.common.errors import RestoreFailed
 from drkit.common.waiting import poll
 from drkit.restore.cutover.fencing import Fence
 from drkit.restore.cutover.move_balancers import MoveBalancer
-from drkit.restore.cutover.site_health import CheckHealth
 from drkit.restore.cutover.update_dns import UpdateDns
 from drkit.restore.rebuild.pod_network import CheckPodNetwork
 from drkit.sources.commands.dump_step import LoadDump
@@ -41,8 +40,8 @@ CLUSTER_ROLES = resource("clusterroles", "ClusterRole", RBAC, namespaced=False)
 CLUSTER_BINDINGS = resource("clusterrolebindings", "ClusterRoleBinding", RBAC, namespaced=False)
 ROLE_BINDINGS = resource("rolebindings", "RoleBinding", RBAC)
 ARCHIVE = "volumes/shop/archive"
-TRAFFIC = {"balancer", "health", "dns"}
-REAL = (ReleaseReadyPods, OpenGate, CheckHealth)
+TRAFFIC = {"balancer", "dns"}
+REAL = (ReleaseReadyPods, OpenGate)
 WITHOUT_EFFECT = (Fence, CheckPodNetwork, MoveBalancer, UpdateDns, LoadDump)
 """These decide for themselves when they start."""
 
@@ -86,27 +85,20 @@ class Rebuild:
         self._patch = patch
         self.finish_load = threading.Event()
         self.load_fails = False
-        self.site = "web"
-        self.nodes_answer = True
-        """The workload that serves the health URL, and whether that can be requested without the load balancer."""
         self.started: set[str] = set()
         self.runner: StepRunner
 
-        patch.setattr("drkit.cluster.health_urls._fetch_status", self._status)
-        patch.setattr("drkit.restore.cutover.new_addresses.NewAddresses.of_nodes", lambda _: ("192.0.2.1",))
-        patch.setattr("drkit.restore.cutover.site_health._HEALTHY_SECONDS", 0.01)
         patch.setattr("drkit.steps.early_start.ASK_AGAIN_SECONDS", 0.0)
         patch.setattr("drkit.steps.executor._POLL_SECONDS", 0.02)
         patch.setattr(FakeStep, "work", defaultdict(lambda: lambda _: None))
         for step_class in WITHOUT_EFFECT:
             patch.setattr(step_class, "run", lambda *_: None)
 
-    def plan(self, *, server: str = "sql", has_health_url: bool = True, **options: Any) -> None:
+    def plan(self, *, server: str = "sql", **options: Any) -> None:
         dump = {"entry": {"workload": f"shop/{server}", "preset": "mariadb"}, "claims": ["tables"]}
         volumes = source(ARCHIVE, details={"bytes": 200 * 10**9}), source("volumes/shop/pages")
         sources = [*reference_sources(), *volumes, source(f"command/shop/{server}", details=dump)]
         settings = config(**REFERENCE)
-        settings = settings if has_health_url else settings.model_copy(update={"health": []})
         plan = plan_restore(settings, make_backup(sources), RestoreRequest(target="new-cluster", **options))
         loads = tuple({type(step) for step in plan.steps if step.id in plan.background})
         for step_class in loads:
@@ -157,11 +149,6 @@ class Rebuild:
             if self.load_fails:
                 raise RestoreFailed("the disk is full")
 
-    def _status(self, _url: str, _address: str) -> int:
-        if not self.nodes_answer and "balancer" not in self.done:
-            raise TimeoutError
-        return 200 if self.site in self.running else 503
-
 
 @pytest.fixture
 def rebuild(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rebuild]:
@@ -175,9 +162,7 @@ def rebuild(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rebuild]:
         yield Rebuild(api, monkeypatch)
 
 
-@pytest.mark.parametrize("nodes_answer", [True, False])
-def test_site_gets_its_traffic_before_a_large_volume_is_loaded(rebuild: Rebuild, *, nodes_answer: bool) -> None:
-    rebuild.nodes_answer = nodes_answer
+def test_sites_get_their_traffic_before_a_large_volume_is_loaded(rebuild: Rebuild) -> None:
     rebuild.plan()
     with rebuild.attempt() as attempt:
         rebuild.wait_for_steps(*TRAFFIC, "release shop/pages")
@@ -186,39 +171,6 @@ def test_site_gets_its_traffic_before_a_large_volume_is_loaded(rebuild: Rebuild,
     attempt.result()
     assert rebuild.running == PODS.keys()
     assert rebuild.done == {step.id for step in rebuild.runner.context.plan.steps}
-
-
-@pytest.mark.parametrize(("nodes_answer", "moved"), [(True, set()), (False, {"balancer"})])
-def test_site_that_needs_the_volume_neither_fails_nor_gets_traffic(
-    rebuild: Rebuild, *, nodes_answer: bool, moved: set[str]
-) -> None:
-    rebuild.site = "cloud"
-    rebuild.nodes_answer = nodes_answer
-    rebuild.plan()
-    with rebuild.attempt() as attempt:
-        assert "answers 503" in rebuild.wait_for_note("health" if moved else "balancer")
-        assert rebuild.started & TRAFFIC == moved
-    attempt.result()
-    assert rebuild.done >= TRAFFIC
-
-
-def test_site_that_stays_down_fails_after_the_last_load(rebuild: Rebuild) -> None:
-    rebuild.site = "missing"
-    rebuild.plan()
-    with rebuild.attempt() as attempt:
-        rebuild.wait_for_note("balancer")
-    with pytest.raises(RestoreFailed, match="not healthy"):
-        attempt.result()
-    assert "dns" not in rebuild.started
-
-
-def test_traffic_waits_for_all_volumes_without_a_health_url(rebuild: Rebuild) -> None:
-    rebuild.plan(has_health_url=False)
-    with rebuild.attempt() as attempt:
-        assert "no health URL" in rebuild.wait_for_note("balancer")
-        assert "web" in rebuild.running
-        assert not rebuild.started & TRAFFIC
-    attempt.result()
 
 
 def test_live_cluster_is_switched_off_only_after_the_last_load(rebuild: Rebuild) -> None:
@@ -266,16 +218,14 @@ def test_rehearsal_starts_workloads_early(rebuild: Rebuild) -> None:
     assert not rebuild.started & {*TRAFFIC, "fence"}
 
 
-@pytest.mark.parametrize("site", ["web", "cloud"])
-def test_failed_load_ends_the_attempt_and_the_next_one_completes_it(rebuild: Rebuild, site: str) -> None:
-    rebuild.site = site
+def test_failed_load_ends_the_attempt_and_the_next_one_completes_it(rebuild: Rebuild) -> None:
     rebuild.load_fails = True
     rebuild.finish_load.set()
     rebuild.plan()
     with rebuild.attempt() as attempt, pytest.raises(RestoreFailed, match="the disk is full"):
         attempt.result(20)
     assert rebuild.running == EARLY
-    assert rebuild.started & TRAFFIC == (TRAFFIC if site == "web" else set())
+    assert rebuild.done >= TRAFFIC
     rebuild.load_fails = False
     with rebuild.attempt() as attempt:
         attempt.result(20)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -13,10 +14,9 @@ from hcloud.load_balancers import LoadBalancerTarget
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.errors import RestoreFailed
 from drkit.config.sections import SshConfig
 from drkit.restore.cutover.floating_ips import UNIT
-from drkit.restore.cutover.move_balancers import MoveBalancer, site_balancer
+from drkit.restore.cutover.move_balancers import CheckBalancers, MoveBalancer, site_balancer
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.selection import spool_objects
 from drkit.sources.objects.restore.service_balancers import link_balancers
@@ -181,13 +181,16 @@ def test_only_what_worked_at_the_backup_is_awaited(
 
     machines.failing = {("k3s-w1", 443), ("k3s-w2", 443), ("k3s-w2", 80)}
     case.run(MoveBalancer())
+    case.run(CheckBalancers())
     assert "load balancer k3s-lb: not waiting for port 443, which was dead at the backup" in case.texts("note")
     assert not progress
     assert not case.texts("warning")
 
     machines.failing.add(("k3s-w1", 80))
-    with pytest.raises(RestoreFailed, match=r"k3s-lb: no healthy target .* port 80 unhealthy"):
-        case.run(MoveBalancer())
+    case.run(CheckBalancers())
+    ((what, reason, _retry),) = case.unrestored
+    assert what == "load balancer k3s-lb"
+    assert re.match(r"no healthy target .* port 80 unhealthy", reason)
     (waiting,) = progress
     assert "for load balancer k3s-lb to find the new nodes healthy" in waiting
 

@@ -137,7 +137,7 @@ def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> N
     assert plan["mode"] == "etcd"
     ids = [step["id"] for step in plan["steps"]]
     assert ids[0] == "network"
-    assert ids[-4:] == ["dns", "field-managers", "replicas", "database-replicas"]
+    assert ids[-4:] == ["public-names", "field-managers", "replicas", "database-replicas"]
     assert "load postgres/main-db/docfast" in ids
     assert {entry["source"] for entry in plan["sources"]} == {source.name for source in SOURCES} | {"manifests"}
     assert all(entry["age"] >= 0 for entry in plan["sources"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import socketserver
 import ssl
 import threading
@@ -20,8 +19,7 @@ from drkit.availability.drill.probes.__main__ import create_client
 from drkit.availability.drill.probes.client import RequestFailed, TunnelAddresses
 from drkit.availability.drill.scenario_model import HttpProbeSpec
 from drkit.availability.drill.snapshot import ClusterSnapshot
-from drkit.cluster import health_urls
-from drkit.cluster.health_urls import check_health_url, describe_outage, probe_health_urls
+from drkit.cluster.health_urls import check_health_url, probe_health_urls
 from drkit.config.health_section import HealthUrl
 from drkit_lab.workload.artifacts import generate_certificate
 
@@ -111,7 +109,6 @@ def test_load_balancer_without_targets_is_no_sign_of_life(answer: bytes, *, is_a
     with service(answer) as port:
         check = HealthUrl(url=f"tcp://127.0.0.1:{port}", expect="220 ")
         assert bool(probe_health_urls([check])) is is_alive
-        assert ("421 busy" in describe_outage(check, ["127.0.0.1"])) is answer.startswith(b"421")
 
 
 @pytest.mark.parametrize(
@@ -126,12 +123,3 @@ def test_load_balancer_without_targets_is_no_sign_of_life(answer: bytes, *, is_a
 def test_checks_that_could_mislead_are_refused(entry: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="expected"):
         HealthUrl.model_validate(entry)
-
-
-@pytest.mark.timeout(10)
-def test_silent_nodes_of_a_large_cluster_time_out_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Behind a load balancer, a firewall usually drops the connections to the nodes."""
-    monkeypatch.setattr(health_urls, "_HTTP_SECONDS", 0.2)
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        check = HealthUrl(url=f"tcp://mail.example:{silent.getsockname()[1]}", expect="220 ")
-        assert not describe_outage(check, ["127.0.0.1"] * 150)

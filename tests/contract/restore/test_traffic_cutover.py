@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.server
+import re
 import socket
 import ssl
 import threading
@@ -15,14 +16,14 @@ from typing import Any
 import pytest
 
 from drkit.cluster.health_urls import check_health_url
-from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
+from drkit.common.errors import PreflightFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.restore import teardown
+from drkit.restore.cutover.check_names import CheckPublicNames
 from drkit.restore.cutover.fencing import FencedCluster, MovedTraffic, probe_old_cluster
-from drkit.restore.cutover.site_health import CheckHealth
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.results import GivenUp, OldDnsRecord
+from drkit.steps.results import OldDnsRecord
 from drkit.target.machines import TargetMachines
 from drkit.target.providers.base import OldMachine
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
@@ -32,7 +33,7 @@ from tests.support.hetzner.cutover import TOKEN, start_restore
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import client
 from tests.support.partial_topology import as_topology
-from tests.support.restore.step_runner import FakeStep, summary_of, write_journal
+from tests.support.restore.step_runner import summary_of, write_journal
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -200,32 +201,23 @@ def test_old_is_dead_skips_fencing(api: HetznerStandIn, tmp_path: Path, port: in
 def test_the_load_balancer_waits_for_health(
     api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
 ) -> None:
-    """The step fails if no target is healthy, and warns if only some are."""
+    """The restore is partial if no target is healthy, and warns if only some are."""
     case = start_restore(api, tmp_path, port)
     machines.healthy = False
-    with pytest.raises(RestoreFailed, match=r"no healthy target .*k3s-w1-r\w+ port 80 unhealthy"):
-        case.run("balancer")
+    result = case.run("balancer")
+    case.run("balancer-health")
+    ((_what, reason, _retry),) = case.unrestored
+    assert re.search(r"no healthy target .*k3s-w1-r\w+ port 80 unhealthy", reason)
+
     machines.healthy = True
     second = case.server("k3s-w2").name
     server = client(api).servers.get_by_name(second)
     assert server is not None
     machines.running.discard(server.id)
-    result = case.run("balancer")
+    case.run("balancer-health")
     assert result.addresses
     assert not result.is_new_entry
     assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.messages)
-
-
-def test_load_balancer_does_not_fail_while_the_ingress_controller_may_wait_for_its_volume(
-    api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
-) -> None:
-    case = start_restore(api, tmp_path, port)
-    load = FakeStep(name="load", source="volumes/a/b")
-    plan = case.context.plan
-    machines.healthy = False
-    case.context.plan = plan.replace(steps=(*plan.steps, load), background=(load.id,))
-    assert case.run("balancer").addresses
-    assert any("port 80 unhealthy" in warning for warning in case.texts("warning"))
 
 
 def test_unfinished_restore_that_has_moved_the_traffic_is_not_deleted(
@@ -238,21 +230,16 @@ def test_unfinished_restore_that_has_moved_the_traffic_is_not_deleted(
         teardown.destroy_restore(case.context.config, case.shared.provider, "restore-1")
 
 
-def test_traffic_moves_although_a_site_has_no_data(
-    api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
+def test_health_url_that_fails_is_reported_after_all_traffic_has_moved(
+    api: HetznerStandIn, tmp_path: Path, port: int
 ) -> None:
     case = start_restore(api, tmp_path, port)
-    case.results["load blog"] = GivenUp(sources=("database/blog",))
-    machines.healthy = False
-    with pytest.raises(RestoreFailed) as stopped:
-        case.run("balancer")
-    assert "--resume --allow-data-loss" in stopped.value.hint
-    moved = case.with_options(accept_failures=True).run("balancer")
-    case.results["balancer"] = moved.replace(addresses=("127.0.0.1",))
+    case.results["balancer"] = case.run("balancer").replace(addresses=("127.0.0.1",))
+
     with site(503) as blog:
-        case.with_config(health=[HealthUrl(url=f"http://shop.example.org:{blog}/health?deep=1")]).run(
-            CheckHealth(through_balancer=True)
-        )
+        case.with_config(health=[HealthUrl(url=f"http://shop.example.org:{blog}/health?deep=1")])
+        case.run(CheckPublicNames())
+
     assert "answers 503" in case.unrestored[0][1]
 
 

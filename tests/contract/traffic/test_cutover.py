@@ -22,7 +22,6 @@ from drkit.config.sections import ClusterConfig
 from drkit.restore import teardown
 from drkit.restore.cutover.check_names import CheckPublicNames
 from drkit.restore.cutover.fencing import traffic_plan
-from drkit.restore.cutover.site_health import CheckHealth
 from drkit.restore.cutover.update_dns import UpdateDns, changed_records
 from drkit.setup.complete_config import add_dns_read_token
 from drkit.steps.results import StepMessage
@@ -235,7 +234,6 @@ def test_site_has_to_answer_as_recorded_and_not_with_200(
 
     with website(401) as with_login, website(200) as without_login:
         record_tunnel(restore, public_dns, with_login, 401)
-        restore.run(CheckHealth(through_balancer=False))
         restore.run(CheckPublicNames())
         assert restore.unrestored == []
 
@@ -245,18 +243,6 @@ def test_site_has_to_answer_as_recorded_and_not_with_200(
     ((what, reason, _retry),) = restore.unrestored
     assert what == f"the site {SHOP}"
     assert "answers 200 instead of 401" in reason
-
-
-def test_origin_that_admits_only_its_proxy_does_not_stop_the_cutover(restore: Restore) -> None:
-    """The backup has reached it from inside the cluster."""
-    answer = SiteAnswer(url=f"https://{SHOP}/", status=200)
-    for name in restore.context.topology["traffic"]["names"]:
-        name["answer"] = name["direct_answer"] = to_document(answer)
-    restore.with_config(health=[HealthUrl(url=answer.url)])
-    step = CheckHealth(through_balancer=False)
-
-    assert "Connection refused" in step.reason_to_wait(restore.call(step))
-    restore.run(step)
 
 
 def test_pod_of_the_chart_gets_a_token_that_only_reads_and_accepts_it(

@@ -205,7 +205,9 @@ def _scale_up(public: PublicCluster, restored: RestoredCluster) -> None:
 def _restore(public: PublicCluster, mode: str) -> RestoredCluster:
     cluster = public.cluster
     report = cluster.restore("--mode", mode)
-    assert {"ip-query", "local-firewall agent-1", "autoscaler", "health"} <= {step["id"] for step in report["steps"]}
+    assert {"ip-query", "local-firewall agent-1", "autoscaler", "public-names"} <= {
+        step["id"] for step in report["steps"]
+    }
     assert not [warning for warning in report["warnings"] if "cluster-autoscaler" in warning]
     assert len(public.addresses()) == 2
     assert not client(public.api).firewalls.get_all()

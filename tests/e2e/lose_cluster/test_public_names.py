@@ -93,7 +93,7 @@ def test_sites_behind_cloudflare_come_back_although_the_cutover_is_killed(world:
     report = owner.run("restore", "--to=new-cluster", "--resume", "--json").json()
 
     assert report["verified"] is True
-    assert {"health", "dns", "public-names"} <= {step["id"] for step in report["steps"]}
+    assert {"dns", "public-names"} <= {step["id"] for step in report["steps"]}
     assert {(old["name"], *old["values"]) for old in report["old_records"]} == {
         (SHOP, world.old.address),
         (ADMIN, world.old.address),

@@ -32,7 +32,7 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     assert report["point"]
     assert {site["health"] for site in report["sites"].values()} == {200}
     assert all(site["present"] == site["documents"] > 0 for site in report["sites"].values())
-    assert {"network", "server server-1", "balancer", "health", "dns"} <= {step["id"] for step in report["steps"]}
+    assert {"network", "server server-1", "balancer", "dns", "public-names"} <= {step["id"] for step in report["steps"]}
     assert {step["status"] for step in report["steps"]} == {"done"}
     assert "<html" in Path(report["report"]).read_text()[:500]
 

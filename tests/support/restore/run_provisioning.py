@@ -14,9 +14,9 @@ from pathlib import Path
 
 from drkit.config.loader import load_config
 from drkit.config.model import Config
+from drkit.restore.cutover.check_names import CheckPublicNames
 from drkit.restore.cutover.fencing import Fence
-from drkit.restore.cutover.move_balancers import MoveBalancer
-from drkit.restore.cutover.site_health import CheckHealth
+from drkit.restore.cutover.move_balancers import CheckBalancers, MoveBalancer
 from drkit.restore.cutover.update_dns import UpdateDns
 from drkit.restore.rebuild import provision
 from drkit.restore.rebuild.node_setups import MachineStep
@@ -54,7 +54,7 @@ def build_plan(config: Config) -> RestorePlan:
     steps = [step for step in plan.steps if step.category is StepCategory.MACHINES]
     served = [ServePage(machine=mark.machine, needs=(mark.id,)) for mark in plan.steps_of(MarkMachine)]
     steps += [*served, Fence(needs=tuple(step.id for step in served))]
-    for step in (MoveBalancer(), CheckHealth(through_balancer=True), *plan.steps_of(UpdateDns)):
+    for step in (MoveBalancer(), *plan.steps_of(UpdateDns), CheckBalancers(), CheckPublicNames()):
         steps.append(step.replace(needs=(steps[-1].id,)))
     return plan.replace(steps=tuple(steps), findings=())
 

@@ -135,6 +135,8 @@ class Restored:
             "field-managers",
             "replicas",
             "pod-network",
+            "readmit-pods",
+            "ssh-firewall",
         }
         return [step.id for step in self.plan.steps if step.action not in same]
 

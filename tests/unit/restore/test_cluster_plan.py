@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from datetime import UTC, datetime
 from itertools import pairwise
 
@@ -33,6 +34,7 @@ from tests.support.restore.planning import (
     reference_sources,
 )
 from tests.support.restore.step_runner import ETCD, MANIFESTS, PARTIAL, make_plan, write_journal
+from tests.support.runbooks import document
 
 pytestmark = pytest.mark.slow
 
@@ -125,16 +127,13 @@ def test_gate_opens_only_after_verification_and_fencing(plan: RestorePlan) -> No
 
 
 @given(restore_plans())
-def test_dns_waits_for_everything_but_the_handover(plan: RestorePlan) -> None:
+def test_dns_waits_for_the_data_and_the_fence_but_for_no_site(plan: RestorePlan) -> None:
     steps = plan.steps
-    for last in step_ids(steps, "dns"):
-        assert prerequisites(steps)[last] == {step.id for step in steps} - {
-            last,
-            "field-managers",
-            "resume-gitops",
-            "replicas",
-            "database-replicas",
-        }
+    checks = {"patches", "objects", "balancer-health", "public-names"}
+    handover = {"field-managers", "resume-gitops", "replicas", "database-replicas"}
+
+    for dns in step_ids(steps, "dns"):
+        assert prerequisites(steps)[dns] == {step.id for step in steps} - {dns, *checks, *handover}
 
 
 @given(restore_plans())
@@ -238,6 +237,7 @@ def test_steps_of_reference_cluster_in_etcd_mode() -> None:
         "join k3s-w1",
         "join k3s-w2",
         "labels",
+        "readmit-pods",
         "postgres postgres/main-db",
         "roles postgres/main-db",
         *(
@@ -253,11 +253,30 @@ def test_steps_of_reference_cluster_in_etcd_mode() -> None:
         "objects",
         "pod-network",
         "balancer",
-        "health",
         "dns",
+        "balancer-health",
+        "public-names",
         "field-managers",
         "replicas",
         "database-replicas",
+    ]
+
+
+@pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
+def test_rehearsal_differs_from_the_restore_only_as_its_guide_says(mode: str) -> None:
+    restore = {step.id: step for step in reference_plan(mode).steps}
+    rehearsal = {step.id: step for step in reference_plan(mode, expires="2026-03-02T00:00:00Z").steps}
+
+    differing = {
+        step.action for step_id, step in (restore | rehearsal).items() if (step_id in restore) != (step_id in rehearsal)
+    }
+    _, _, section = document("docs/guides/rehearsals.md").text.partition("## How it differs from a restore")
+    table, _, _ = section.partition("\n## ")
+    first_column = "".join(re.findall(r"^\|(.*?)\|", table, re.MULTILINE))
+    assert differing == set(re.findall(r"`([a-z-]+)`", first_column))
+
+    assert [step_id for step_id in restore if step_id in rehearsal] == [
+        step_id for step_id in rehearsal if step_id in restore
     ]
 
 

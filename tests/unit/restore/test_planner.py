@@ -60,7 +60,7 @@ def test_reference_cluster_is_restored_unchanged() -> None:
     ]
     assert databases(plan) == ["docfast", "docfast_staging"]
     assert {step.version for step in plan.steps_of(InstallK3s)} == {"v1.34.4+k3s1"}
-    assert {"balancer", "health", "patches"} & set(actions(plan)) == {"balancer", "health"}
+    assert {"balancer", "public-names", "patches"} & set(actions(plan)) == {"balancer", "public-names"}
     assert plan.steps_of(UpdateDns)
     assert "docfast.dev: drkit changes the DNS record" in plan.notes
     assert "topology" in {planned.source for planned in plan.sources}
@@ -263,7 +263,7 @@ EXPIRES = datetime(2026, 3, 2, 12, tzinfo=UTC)
 def test_rehearsal_receives_no_traffic() -> None:
     plan = reference_plan("", expires=EXPIRES)
     assert (plan.mode, plan.request.expires, plan.losses) == (ETCD, EXPIRES, ())
-    assert not {"balancer", "dns", "health"} & set(actions(plan))
+    assert not {"balancer", "dns", "public-names"} & set(actions(plan))
     assert plan.pending.clusters == [Ref.parse(MAIN)]
 
 

@@ -123,7 +123,7 @@ def test_uninterrupted_restore_takes_as_long_as_its_critical_path() -> None:
     result = written.report()
     assert result.critical_path.seconds == pytest.approx(result.rto_seconds)
     assert result.critical_path.steps[0] == "network"
-    assert result.critical_path.steps[-1] == "dns"
+    assert result.critical_path.steps[-1] in {"balancer-health", "public-names"}
 
 
 def test_status_ignores_the_report_of_another_cluster(tmp_path: Path) -> None:

@@ -219,7 +219,7 @@ def test_server_and_node_labels_keep_matching_their_selectors() -> None:
 
     result = simulate_restore(nodes, topology(nodes, networks=[NETWORK], load_balancers=[balancer]))
 
-    assert result.steps[-3:] == ["join w2", "labels", "balancer"]
+    assert result.steps[-3:] == ["labels", "balancer", "balancer-health"]
     (desired,) = result.desired.balancers
     assert (desired.name, desired.selector, desired.private, desired.targets) == (
         "k3s-lb",

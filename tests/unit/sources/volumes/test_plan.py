@@ -175,7 +175,7 @@ def test_shared_storage_and_applications_wait_for_the_fence() -> None:
 @pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
 def test_load_into_a_new_volume_is_a_need_only_of_its_own_release_and_the_final_steps(mode: str) -> None:
     restore = plan(now=None, mode=mode, others=(source("volumes/blog/files"),))
-    for step in (DUMP, "owners", "fence", "release", "release blog/files", "balancer", "health", "dns"):
+    for step in (DUMP, "owners", "fence", "release", "release blog/files", "balancer", "dns"):
         assert LOAD not in before(restore, step, early=True)
     for step in ("release shop/data", "open-gate", "objects", "field-managers"):
         assert LOAD in before(restore, step, early=True)
