@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.health_urls import check_health_url
+from drkit.cluster.health_urls import check_health_url, working_urls
 from drkit.common.errors import PreflightFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.restore import teardown
@@ -325,3 +325,12 @@ def test_health_check_reports_a_closed_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     assert "127.0.0.1: ConnectionRefused" in check_health_url(HealthUrl(url=f"http://a.example:{port}/"), "127.0.0.1")
+
+
+def test_only_a_site_that_works_now_stands_in_for_the_health_urls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.cluster.health_urls.resolve_url", lambda _: ["127.0.0.1"])
+
+    with site(200) as working, site(503) as broken:
+        urls = [f"http://shop.example.org:{port}/health?deep=1" for port in (working, broken)]
+
+        assert working_urls(urls) == urls[:1]

@@ -82,7 +82,7 @@ def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: 
     floating_ip = cloud.floating_ips.create("ipv4", name="mail", server=cloud.servers.get_by_name("worker")).floating_ip
     old_site, old_api = project.balancers()
     protect(project, address_of(old_api))
-    assert "balancer: move floating IPs" in project.owner.run_block(guide("load-balancers").blocks[0]).out
+    assert "balancer: move the load balancers" in project.owner.run_block(guide("load-balancers").blocks[0]).out
 
     for server in cloud.servers.get_all():
         server.power_off().wait_until_finished(max_retries=3000)
