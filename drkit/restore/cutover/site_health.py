@@ -45,9 +45,8 @@ def health_checks(call: StepCall) -> Iterator[SiteCheck]:
         if planned is None:
             yield SiteCheck(health.host, partial(check_any_address, health, addresses.of_cluster()))
         elif planned.move in {Move.TUNNEL, Move.EXTERNAL}:
-            yield SiteCheck(
-                health.host, partial(check_as_user, partial(check_health, health, planned.name), health.url)
-            )
+            check = partial(check_health, health, planned.name)
+            yield SiteCheck(health.host, partial(check_as_user, check, health.url))
         elif not needs_its_dns(planned):
             yield SiteCheck(health.host, partial(check_health, health, planned.name, addresses.of_name(planned.name)))
 

@@ -95,7 +95,9 @@ class UpdateDns(CutoverStep):
 def _require_program(context: RestoreContext) -> None:
     """Refuse now what a new machine would otherwise notice only when the old cluster is off."""
     command = context.target.dns_command
-    if command and shutil.which(command[0]) is None:
+
+    # A pod of the chart only forecasts the rebuild, which runs on the owner's machine.
+    if command and not context.config.is_in_pod and shutil.which(command[0]) is None:
         raise ConfigurationError(f"targets.{context.plan.target}.dns_command: {command[0]} not found", "install it")
 
 

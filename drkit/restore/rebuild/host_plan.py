@@ -117,9 +117,8 @@ def plan_the_rest(draft: PlanDraft, file_sources: Mapping[PlannedMachine, str]) 
 
 def _can_restore_tailscale(draft: PlanDraft, machine: PlannedMachine, file_source: str) -> bool:
     """Return whether the backup has the state of a Tailscale that ran on this very node, and not for k3s."""
-    has_state = source_node(file_source) == machine.old_node and files.TAILSCALE_STATE in _regular_files(
-        draft, file_source
-    )
+    has_own_files = source_node(file_source) == machine.old_node
+    has_state = has_own_files and files.TAILSCALE_STATE in _regular_files(draft, file_source)
     if not has_state or ServerFilesDetails.of(draft.sources[file_source]).uses_tailscale:
         return False
 

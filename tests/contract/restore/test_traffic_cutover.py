@@ -16,11 +16,12 @@ from typing import Any
 import pytest
 
 from drkit.cluster.health_urls import check_health_url, working_urls
-from drkit.common.errors import PreflightFailed, TargetNotEmpty
+from drkit.common.errors import ConfigurationError, PreflightFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.restore import teardown
 from drkit.restore.cutover.check_names import CheckPublicNames
 from drkit.restore.cutover.fencing import FencedCluster, MovedTraffic, probe_old_cluster
+from drkit.restore.cutover.update_dns import UpdateDns
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import OldDnsRecord
@@ -263,6 +264,18 @@ def test_dns_records_are_journaled_before_they_are_changed(
     target = case.context.target.model_copy(update={"dns_command": ["sh", "-c", 'echo "$@" >>calls', "sh"]})
     assert case.with_config(targets={"new": target}).run("dns").tasks == ()
     assert (tmp_path / "calls").read_text() == "shop.example.org A 203.0.113.9\n"
+
+
+def test_missing_dns_command_is_refused_before_the_old_cluster_is_off(
+    api: HetznerStandIn, tmp_path: Path, port: int
+) -> None:
+    case = start_restore(api, tmp_path, port)
+    case.with_config(targets={"new": case.context.target.model_copy(update={"dns_command": ["no-such-program"]})})
+
+    with pytest.raises(ConfigurationError, match="no-such-program not found") as refusal:
+        UpdateDns.preflight(case.context)
+
+    assert "--manual-dns" in refusal.value.hint
 
 
 def test_destroy_is_idempotent_and_finishes_the_journal(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
