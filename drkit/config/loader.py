@@ -8,6 +8,7 @@ file has no vault ``wal``, loading adds one beside the vault of the dumps. It ex
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from io import StringIO
 from pathlib import Path
@@ -37,6 +38,7 @@ _LINE_WIDTH = 100_000
 """Large enough that editing never wraps a line."""
 _MIN_INDENT = 2
 _DASH_WIDTH = len("- ")
+_COMMENTED_KEY = re.compile(r"^(?P<key> *[\w-]+:) +#.*$", re.MULTILINE)
 
 # For each entry of a mapping or list, ruamel keeps a list of four comments in ``ca.items``.
 # These are the positions of the comment that follows the value.
@@ -220,7 +222,8 @@ def with_trusted_key(text: str, key: str) -> str:
 
 def _load_round_trip(text: str) -> tuple[Any, YAML]:
     """Return the document with its comments, and a writer that keeps the text's quotes and indentation."""
-    _, guessed_indent, guessed_offset = load_yaml_guess_indent(text)
+    # The guess overlooks a key that has a comment beside it, and then doubles the indentation.
+    _, guessed_indent, guessed_offset = load_yaml_guess_indent(_COMMENTED_KEY.sub(r"\g<key>", text))
     indent = guessed_indent or _MIN_INDENT
     dash_offset = guessed_offset or 0
 

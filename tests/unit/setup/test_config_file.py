@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
-from drkit.config.loader import load_config
+from drkit.config.loader import edit_config, load_config
 from drkit.config.model import Config, config_schema
 from drkit.setup.config_file import make_passphrase, render_config, write_config
 from drkit.setup.discover import DiscoveredCluster
@@ -239,6 +239,13 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
     addresses = {"k3s-mgr": "", "other-name": "192.0.2.11"}
     assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net", addresses)
     assert match_project(project, machines[:0]) is None  # type: ignore[arg-type]
+
+
+def test_edit_keeps_the_indentation_that_the_commented_out_keys_have() -> None:
+    edited = edit_config(render_config(REFERENCE), {("rehearsal", "budget"): 1})
+
+    assert "\nrehearsal:\n  budget: 1\n" in edited
+    assert "\n    - {name: k3s-mgr" in edited
 
 
 def test_schema_describes_every_key() -> None:
