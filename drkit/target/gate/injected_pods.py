@@ -14,7 +14,7 @@ from typing import Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, list_if_served
 from drkit.cluster.views.network import ServiceView
-from drkit.cluster.workloads.cluster_pods import ClusterPods, is_on_node
+from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS, ClusterPods, expected_pods, is_on_node
 from drkit.cluster.workloads.pod_specs import controller_identity, selects
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
@@ -23,6 +23,7 @@ from drkit.target.admin_api import admin_api
 from drkit.target.gate.keeper import can_be_replaced, gatekeeper, replace_pending_pods, wake_controllers
 
 _WEBHOOKS: Final = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations"
+_SERVING_KINDS: Final = ("Deployment", "StatefulSet", "DaemonSet")
 _READY_SECONDS: Final = 180.0
 """Includes pulling the injector's image."""
 _REPLACE_SECONDS: Final = 30.0
@@ -87,14 +88,20 @@ def _sees_new_pods(webhook: Object) -> bool:
 
 
 def _find_unready(api: KubeApi, injectors: Collection[Ref]) -> list[Ref]:
-    """Return the injectors that have no ready pod yet. One without any pod is a leftover, or is scaled to zero."""
+    """Return the injectors that have no ready pod yet. Their controllers may not even have created one."""
     cluster = ClusterPods(api)
     services = [item for item in cluster.objects(ServiceView.resource) if fields.namespaced_name(item) in injectors]
+    ready_pods = [pod for pod in cluster.existing() if fields.has_condition(pod, "Ready")]
+
+    # An injector without such a workload is a leftover, or is scaled to zero.
+    workloads = [workload for kind in _SERVING_KINDS for workload in cluster.objects(WORKLOAD_KINDS[kind])]
+    wanted = [workload for workload in workloads if fields.at(workload, "spec", "replicas") != 0]
+    wanted_pods = [pod for workload in wanted for pod in expected_pods(workload)]
 
     unready = []
     for service in services:
-        pods = [pod for pod in cluster.existing() if selects(service, pod)]
-        if pods and not any(fields.has_condition(pod, "Ready") for pod in pods):
+        will_run = any(selects(service, pod) for pod in wanted_pods)
+        if will_run and not any(selects(service, pod) for pod in ready_pods):
             unready.append(Ref(*fields.namespaced_name(service)))
 
     return unready

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from datetime import datetime
 
 import pytest
 
@@ -108,8 +109,9 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
     assert spare.run(f"cat {STARTED_PODS}/default_gallery-* | sort --unique") == "cat.jpg\n"
 
     (gallery,) = spare.objects("pods --selector=app=gallery").values()
-    (injector,) = spare.objects("pods --selector=app=injector").values()
-    assert gallery["metadata"]["creationTimestamp"] > injector["metadata"]["creationTimestamp"], "admitted once more"
+    admitted = datetime.fromisoformat(gallery["metadata"]["creationTimestamp"]).timestamp()
+    injector_started = int(spare.run(f"stat --format=%Y {STARTED_PODS}/default_injector-* | sort | head -n 1"))
+    assert admitted >= injector_started
 
 
 @pytest.mark.hours
