@@ -13,6 +13,7 @@ from itertools import cycle
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
+from drkit.cluster.kube.resources import CLAIMS, NODES
 from drkit.cluster.workloads.cluster_pods import workload_of
 from drkit.common.errors import KubeRefused
 from drkit.common.values import Ref
@@ -50,9 +51,9 @@ def _loaded_on_nodes(context: RestoreContext) -> Iterator[tuple[DataLocation, st
 
 def _can_bypass_scheduler(api: KubeApi, pod: Object, node: str) -> bool:
     """Return False if the node is cordoned, or if a claim of the pod needs the scheduler to get its volume."""
-    is_cordoned = fields.at(get_if_exists(api, f"/api/v1/nodes/{node}"), "spec", "unschedulable")
+    is_cordoned = fields.at(get_if_exists(api, NODES.object_path("", node)), "spec", "unschedulable")
 
-    paths = [f"/api/v1/namespaces/{claim.namespace}/persistentvolumeclaims/{claim.name}" for claim in claims_of(pod)]
+    paths = [CLAIMS.object_path(claim.namespace, claim.name) for claim in claims_of(pod)]
     has_all_volumes = all(fields.text(get_if_exists(api, path), "spec", "volumeName") for path in paths)
 
     return has_all_volumes and not is_cordoned
