@@ -466,14 +466,15 @@ class _NewPoint:
 
         self._report_vault_errors()
         failures = "\n".join(dict.fromkeys(f"  {entry.name}: {entry.error}" for entry in entries))
-        first_hint = next((error.hint for error in self._errors().values() if error.hint), "")
+        errors = self._errors()
+        first_hint = next((error.hint for error in errors.values() if error.hint), "")
 
         failure = BackupFailed(
             f"every part failed; no backup was made\n{failures}",
             first_hint or "remove the cause, and repeat the command",
-            transient=all(error.transient for writer in self._writers.values() for error in writer.errors.values()),
+            transient=all(error.transient for error in errors.values()),
         )
-        failure.errors = self._errors()
+        failure.errors = errors
         raise failure
 
     def _errors(self) -> dict[str, DrkitError]:

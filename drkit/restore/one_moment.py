@@ -118,8 +118,7 @@ def _report_passed_over(request: RestoreRequest, newer: Sequence[SelectedSource]
     hint = f"to gain that, although the application's other data and its image may not match: {shlex.join(options)}"
     findings = list(PlanCode.WARNING.findings(f"{message}; {hint}"))
 
-    # An undo shows its warnings and asks anyway.
-    must_ask = request.policies.asks_before_loss and not request.policies.swaps_live_data and request.at is None
+    must_ask = request.policies.asks_before_older_data and request.at is None
     if must_ask:
         findings += [finding.replace(hint=hint) for finding in PlanCode.LOSS.findings(message)]
 

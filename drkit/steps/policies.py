@@ -61,6 +61,11 @@ class Policies:
     def swaps_live_data(self) -> bool:
         return self.existing_data is ExistingData.SWAP
 
+    @property
+    def asks_before_older_data(self) -> bool:
+        """Whether passing over a newer, but doubtful backup counts as a loss. An undo only warns: it asks anyway."""
+        return self.asks_before_loss and not self.swaps_live_data
+
 
 def decide_policies(operation: Operation, *, expires: bool) -> Policies:
     """Return the policies of an operation. A restore that expires is a rehearsal."""

@@ -23,20 +23,21 @@ class AlsoNeeded(PreflightFailed):
     """A source cannot be restored without an object or another source that the request does not name.
 
     Attributes:
-        selector: the argument of ``drkit undo`` for what is needed. An undo of entire sources catches the error, and
-            plans again with that added.
+        selectors: the arguments of ``drkit undo`` for what is needed. An undo of entire sources catches the error, and
+            plans again with those added.
     """
 
-    def __init__(self, reason: str, selector: str) -> None:
-        super().__init__(reason, f"restore that first: drkit undo {selector}")
-        self.selector = selector
+    def __init__(self, reason: str, *selectors: str) -> None:
+        super().__init__(reason, f"restore that first: drkit undo {' '.join(selectors)}")
+        self.selectors = selectors
 
 
 class AlsoDeleted(AlsoNeeded):
-    """The object that a source needs was deleted too."""
+    """The objects that a source needs were deleted too."""
 
-    def __init__(self, what: str, selector: str) -> None:
-        super().__init__(f"{what} was deleted too", selector)
+    def __init__(self, what: str, *selectors: str) -> None:
+        verb = "was" if len(selectors) == 1 else "were"
+        super().__init__(f"{what} {verb} deleted too", *selectors)
 
 
 class MissingFromBackup(PreflightFailed):

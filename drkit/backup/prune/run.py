@@ -234,12 +234,11 @@ def _apply_retention(
     points = [point for point in all_points if vault in point.vaults]
 
     in_future = future_points(points, now)
-    plausible = [point for point in points if point.id not in in_future]
-
     kept = {point.id: _NEEDED_BY_RESTORE for point in points if point.id in in_use}
     kept |= in_future
-    # Ages count from the newest point, so one with a wrong date would make all others expire.
-    kept |= retention.points_to_keep(plausible, rules, vault)
+    if in_future:  # ages count from the newest point, so one with a wrong date would make all others expire
+        plausible = [point for point in points if point.id not in in_future]
+        kept |= retention.points_to_keep(plausible, rules, vault)
     kept |= retention.points_to_keep(points, rules, vault)
 
     removed = []

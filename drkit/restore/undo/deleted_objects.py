@@ -6,13 +6,14 @@ CloudNativePG Cluster needs its Secrets, or the operator would generate a passwo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, SECRETS
 from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, WORKLOAD_KINDS, expected_pods
 from drkit.cluster.workloads.database_clients import secret_names
+from drkit.cluster.workloads.pod_specs import selects
 from drkit.common.values import Ref
 from drkit.restore.open_backups import Backups
 from drkit.restore.resolve_request import backups_of_source
@@ -64,12 +65,14 @@ def _require_references(backups: Backups, context: RestoreContext) -> None:
     selected = {entry.selector for entry in objects.load().entries}
     references = {selector for obj in created for selector in _references_of(obj)}
     pods = [pod for obj in created if obj["kind"] in SERVER_KINDS for pod in expected_pods(obj)]
+    missing = {}
 
     for kind, obj in read_objects(context.vaults, objects.source, warn=lambda _: None):
         ref = Ref(*fields.namespaced_name(obj))
         selector = object_selector(kind, *ref)
 
-        is_needed = selector in references or (kind.kind == "Service" and _selects_any(obj, pods))
+        is_their_service = kind.kind == "Service" and any(selects(obj, pod) for pod in pods)
+        is_needed = selector in references or is_their_service
         if not is_needed or selector in selected or restorable.skip_reason(obj, kind):
             continue
         if live.get(ref.namespace, kind.object_path(*ref)):
@@ -81,7 +84,10 @@ def _require_references(backups: Backups, context: RestoreContext) -> None:
         if has_files and volume not in context.request.only:
             selector = volume
 
-        raise AlsoDeleted(f"the {kind.kind} {ref}", selector)
+        missing[selector] = f"the {kind.kind} {ref}"
+
+    if missing:
+        raise AlsoDeleted(", ".join(missing.values()), *missing)
 
 
 def _list_created(context: RestoreContext) -> Iterator[Object]:
@@ -93,13 +99,6 @@ def _list_created(context: RestoreContext) -> Iterator[Object]:
         has_references = entry.kind.kind in WORKLOAD_KINDS or entry.kind.group == CLUSTERS.group
         if has_references and live is None and entry.namespace not in complete:
             yield objects.load_raw(entry)
-
-
-def _selects_any(service: Object, pods: Iterable[Object]) -> bool:
-    labels = fields.strings(service, "spec", "selector").items()
-    neighbors = (pod for pod in pods if fields.namespace(pod) == fields.namespace(service))
-
-    return bool(labels) and any(labels <= fields.labels(pod).items() for pod in neighbors)
 
 
 def _references_of(obj: Object) -> set[str]:

@@ -217,17 +217,17 @@ def _compare_with_live(preparation: Preparation, failed_dumps: Collection[str] =
         plan = _with_live_data(backups, plan, failed_dumps)
         return plan, _preview(backups, plan)
     except AlsoNeeded as error:
-        if request.paths or error.selector in request.only:
+        added = [selector for selector in error.selectors if selector not in request.only]
+        if request.paths or not added:
             raise
-        _log.info("also restoring %s: %s", error.selector, error.message)
-        selector = error.selector
+        _log.info("also restoring %s: %s", ", ".join(added), error.message)
     except MissingFromBackup as error:
         if request.point != LATEST or error.selector in request.only:
             raise
         _log.info("searching for %s: the data needs it, and the chosen backup does not have it", error.selector)
-        selector = error.selector
+        added = [error.selector]
 
-    request = request.replace(only=(selector, *request.only))
+    request = request.replace(only=(*added, *request.only))
     grown = Preparation(backups, request, build_first_plan(backups, request, plan.survey))
     return _compare_with_live(grown, failed_dumps)
 

@@ -19,6 +19,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodExecutor, PodProcess, get_if_exists, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.cluster.workloads.claims import pod_claims
+from drkit.cluster.workloads.pod_specs import selects
 from drkit.common.errors import ConfigurationError, PodProgramFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.common.tar import TarInput
@@ -137,13 +138,8 @@ def is_same_pod(api: KubeClient, pod: Object) -> bool:
 
 def services_of(api: KubeClient, pod: Object) -> list[str]:
     """Return the names of the Services that select a pod."""
-    names = []
-    for service in list_if_served(api, f"/api/v1/namespaces/{fields.namespace(pod)}/services"):
-        selector = fields.strings(service, "spec", "selector")
-        if selector and selector.items() <= fields.labels(pod).items():
-            names.append(fields.name(service))
-
-    return names
+    services = list_if_served(api, f"/api/v1/namespaces/{fields.namespace(pod)}/services")
+    return [fields.name(service) for service in services if selects(service, {**pod, "kind": "Pod"})]
 
 
 def _workload_name(pod: Object) -> str:

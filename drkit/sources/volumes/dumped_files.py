@@ -82,11 +82,10 @@ def _offer_files(draft: PlanDraft, dump: str, volumes: Sequence[SourceEntry]) ->
     state = "may be inconsistent" if may_be_torn else "may have the same damage"
     hint = f"to use the newer files of its server, which {state}: {options_to_use_files(draft, dump)}"
 
-    # An undo shows its warnings and asks anyway.
-    if draft.policies.swaps_live_data:
-        draft.warn(f"{message}; {hint}")
-    else:
+    if draft.policies.asks_before_older_data:
         draft.warn_of_loss(message, hint)
+    else:
+        draft.warn(f"{message}; {hint}")
 
 
 def options_to_use_files(draft: PlanDraft, dump: str) -> str:

@@ -8,6 +8,7 @@ app4: deploy storage=claim-and-host-path busy=yes  # it kept running during the 
 app5: deploy database=sqlite  # after a kill, the hint took back the entire volume
 app6: deploy  # the undo stopped the pod that held a deleted claim, whose volume was not the one in the backup
 app7: deploy storage=claim-and-host-path  # the same happened in the undo of another volume of that pod
+app8: deploy database=postgres  # a full vault was taken for a broken server; the undo created a server without its claim
 
 app1: write
 app2: write
@@ -16,6 +17,7 @@ app4: write
 app5: write
 app6: write
 app7: write
+app8: write
 owner: backup
 
 app6: reinstall
@@ -34,3 +36,8 @@ app3: move
 app7: undo what=other-volume
 app1 app2 app3 app4 app6: undo what=namespace-and-volume
 app5: undo-file file=app.db then=kill-when-saved
+
+app8: delete what=claims
+app8: undo what=database
+app8: erase what=rows
+app8: undo what=database vault=full

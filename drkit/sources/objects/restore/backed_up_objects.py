@@ -49,6 +49,12 @@ def object_selectors(request: RestoreRequest) -> list[str]:
     return [selector for selector in request.only if selector.startswith(f"{MANIFESTS_SOURCE}/")]
 
 
+def selects_object(request: RestoreRequest, kind: Resource, name: Ref) -> bool:
+    """Return whether ``--only`` has an object, by its name or with its namespace."""
+    obj = {"metadata": {"namespace": name.namespace, "name": name.name}}
+    return any(parse_selector(selector).matches(kind, obj) for selector in object_selectors(request))
+
+
 def selected_namespaces(request: RestoreRequest) -> list[str]:
     """Return the original namespaces of the individually selected objects, sorted.
 

@@ -45,11 +45,9 @@ from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.plan_findings import gap_finding
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.refill import Refill
-from drkit.steps.request import FROM_BACKUP, LATEST, RestoreMode, RestoreRequest, TableRequest
+from drkit.steps.request import FROM_BACKUP, LATEST, RestoreMode, TableRequest
 from drkit.vault.points import selection
 from drkit.vault.points.descriptor import SourceEntry
-
-_CNPG_CLUSTERS = ("postgresql.cnpg.io", "clusters")
 
 
 class DatabaseRestorer(TableRestorer):
@@ -214,12 +212,14 @@ def _name_barman_archive(draft: PlanDraft, cluster: Ref, databases: Sequence[Sou
 
 
 def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Sequence[SourceEntry]) -> None:
+    from drkit.sources.objects.restore.backed_up_objects import selects_object  # noqa: PLC0415 - slow to import
+
     request = draft.request
     cluster = request.renamed(original)
     roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
 
     after = []
-    if draft.mode.is_rebuild or (cluster == original and _selects_object(request, original)):
+    if draft.mode.is_rebuild or (cluster == original and selects_object(request, CLUSTERS, original)):
         from drkit.sources.postgres.restore.cnpg_step import RecreateCluster  # noqa: PLC0415 - slow to import
 
         draft.pending.clusters.append(cluster)
@@ -240,15 +240,6 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Sequence[Sour
 
         name = source.name.removeprefix(f"database/{original}/")
         _add_database(draft, RestorePhase.DATA, source, other_name(request, name), cluster, after)
-
-
-def _selects_object(request: RestoreRequest, cluster: Ref) -> bool:
-    """Return whether a request has the object of a Cluster, by its name or with its namespace."""
-    from drkit.sources.objects.restore.backed_up_objects import object_selectors  # noqa: PLC0415 - slow to import
-    from drkit.sources.objects.restore.selection import parse_selector  # noqa: PLC0415 - slow to import
-
-    obj = {"metadata": {"namespace": cluster.namespace, "name": cluster.name}}
-    return any(parse_selector(selector).matches(CLUSTERS, obj) for selector in object_selectors(request))
 
 
 def _plan_pod_servers(draft: PlanDraft) -> None:
@@ -353,7 +344,7 @@ def _server_in_cluster(source: SourceEntry) -> Ref | None:
 
 def _warn_of_empty_clusters(draft: PlanDraft, restored: int) -> None:
     kinds = ExportDetails.of(draft.sources["manifests"]).kinds.values()
-    total = sum(kind.objects for kind in kinds if (kind.group, kind.plural) == _CNPG_CLUSTERS)
+    total = sum(kind.objects for kind in kinds if (kind.group, kind.plural) == (CLUSTERS.group, CLUSTERS.plural))
 
     if total > restored:
         summary = f"{total - restored} of {total} CloudNativePG clusters"
