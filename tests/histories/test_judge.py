@@ -122,6 +122,17 @@ def test_backup_must_have_the_live_data() -> None:
     assert broken(judge_with().judge(backup)) == {Promise.AS_ASKED}
 
 
+@pytest.mark.parametrize(("removed", "promises"), [(BACKUP, set()), (SAVED, {Promise.SAVED})])
+def test_prune_must_keep_what_an_undo_has_saved(removed: str, promises: set[Promise]) -> None:
+    judge = judge_with()
+    judge.judge(UNDO)
+
+    assert isinstance(judge.vaults, ListedVault)
+    del judge.vaults.contents[removed]
+
+    assert broken(judge.judge(command("backups prune", UNDO.after, UNDO.after))) == promises
+
+
 def test_revert_must_give_the_state_from_before() -> None:
     assert broken(judge_with().judge_revert(UNDO, UNDO.before)) == set()
     assert broken(judge_with().judge_revert(UNDO, UNDO.after)) == {Promise.AS_ASKED}

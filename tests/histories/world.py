@@ -12,6 +12,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from pathlib import Path
 from unittest.mock import patch
@@ -131,6 +132,14 @@ class World:
                 file.write_text(text)
 
     @contextmanager
+    def clock_ahead(self, offset: timedelta) -> Iterator[None]:
+        """Have drkit date its backups and judge their ages by a wrong time. TLS keeps the right one."""
+        prepare = partial(_shift_clock, offset, self.owner.prepare_process)
+
+        with patch.object(self.owner, "prepare_process", prepare):
+            yield
+
+    @contextmanager
     def _streaming(self, words: Words) -> Iterator[set[str]]:
         named = applications_in(str(words)) if words.restores else []
         busy = [self.applications[name] for name in named if self.applications[name].is_busy]
@@ -174,6 +183,11 @@ class World:
     def _create_directory(self, name: str) -> Path:
         (self.directory / name).mkdir()
         return self.directory / name
+
+
+def _shift_clock(offset: timedelta, prepare: Callable[[], None]) -> None:
+    patch("drkit.common.clock.SystemClock.now", lambda _clock: datetime.now(UTC) + offset).start()
+    prepare()
 
 
 def _program_variables() -> dict[str, str]:

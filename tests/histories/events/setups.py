@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import timedelta
 from typing import Any
 
 import yaml
@@ -95,6 +96,14 @@ def verify(world: World) -> bool:
 def prune(world: World) -> bool:
     world.owner.run("backups", "prune")
     return True
+
+
+@event(Role.SETUP)
+def jump_clock(world: World) -> bool:
+    """Back up and prune while the clock of the owner's machine is a year ahead. Then it is right again."""
+    with world.clock_ahead(timedelta(days=365)):
+        backup(world)
+        return prune(world)
 
 
 @event(Role.SETUP, weight=2)

@@ -43,6 +43,8 @@ class Judge:
     """The state that each backup was taken of, by its point's id, oldest first."""
     _newest_backup: State | None = None
     """The state of the last backup of everything that has succeeded."""
+    _promised_points: set[str] = field(default_factory=set)
+    """The backups that the owner has made by hand, or that an undo has named. drkit keeps them for two weeks."""
     _written_before: dict[tuple[Item, str], float] = field(default_factory=dict)
 
     def judge(self, command: Command) -> list[Violation]:
@@ -61,6 +63,12 @@ class Judge:
             self._newest_backup = command.after
         if command.words.words == ("verify", "--deep") and self._newest_backup:
             violations += self._check_verified(command, self._newest_backup)
+        if command.words.verb == "backups prune":
+            violations += self._check_kept({point.id for point in points})
+
+        self._promised_points.update(command.saved_points)
+        if command.words.verb == "backup" and command.status == 0:
+            self._promised_points.update(command.sealed_points)
 
         for point in points:
             if not point.is_saved_by_undo:
@@ -130,6 +138,11 @@ class Judge:
             self.checked["removed values"] += len(values)
             if lost := self.vaults.missing(application, values, saved):
                 yield Violation(Promise.SAVED, application, f"neither live nor in a named backup: {_examples(lost)}")
+
+    def _check_kept(self, remaining: set[str]) -> Iterator[Violation]:
+        self.checked["backups after a prune"] += len(self._promised_points)
+        if lost := self._promised_points - remaining:
+            yield Violation(Promise.SAVED, "", f"the prune has removed {_examples(lost)}")
 
     def _check_previewed(self, command: Command) -> Iterator[Violation]:
         listed = [line for line in command.preview if not line.startswith(_HARMLESS_CHANGES)]
