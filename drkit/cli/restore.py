@@ -220,6 +220,10 @@ def _repair(site: Site, request: RestoreRequest, confirmation: str, *, plan: boo
     except ClusterIsLost as error:
         target = request.target or next(iter(config.rebuild_targets), "")
         if not target:
+            error.hint = (
+                "name the machines for a rebuild, and repeat this command: drkit init --spare ADDRESS\n"
+                "that may be a node from which k3s is gone; for new Hetzner servers: HCLOUD_TOKEN=… drkit init"
+            )
             raise
 
         consequence = f"{error.message}; this rebuilds it on {target}, as drkit restore --plan shows"

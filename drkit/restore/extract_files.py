@@ -96,7 +96,11 @@ def _move_out(root: Path, path: str, output: Path) -> None:
             raise VerificationFailed(f"{path} is behind a symbolic link", "name the file that the link points to")
 
         file.chmod(0o700)
-        (file,) = (child for child in file.iterdir() if printable_name(child.name) == name)
+        children = {printable_name(child.name): child for child in file.iterdir()}
+        if name not in children:  # a warning has given the reason
+            raise VerificationFailed(f"{path} could not be extracted", "try another backup, with --at or --from-vault")
+
+        file = children[name]
 
     if not file.is_symlink():
         is_executable = file.is_dir() or bool(file.stat().st_mode & stat.S_IXUSR)

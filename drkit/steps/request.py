@@ -143,7 +143,7 @@ class RestoreRequest(Value):
     @property
     def has_plan_options(self) -> bool:
         """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
-        options = (self.at, self.only, self.take, self.paths, self.volumes, self.mode, self.namespaces, self.expires)
+        options = (self.at, self.only, self.take, self.paths, self.mode, self.namespaces, self.expires)
         return self.point != LATEST or self.replace_servers or any(options)
 
     @property
@@ -184,6 +184,7 @@ class RestoreRequest(Value):
             switch_off=self.switch_off or later.switch_off,
             allow_data_loss=self.allow_data_loss or later.allow_data_loss,
             no_save=self.no_save or later.no_save,
+            volumes=self.volumes or later.volumes,  # a step may have found files that the plan knew nothing of
             give_up=(*self.give_up, *later.give_up),
             done=later.done,
             accept_failures=later.allow_data_loss,

@@ -26,6 +26,8 @@ class FoundData(Value):
     """The PersistentVolume that has outlived its claim, and that the claim gets again."""
     node: str = ""
     """The node whose directory the application uses. Empty if it is not known, and for a network volume."""
+    has_no_directory: bool = False
+    """The claim and its PersistentVolume exist, but their directory on that node does not."""
     has_named_paths: bool = False
     """Whether one of the files or directories that the request names exists."""
     other_writers: tuple[Ref, ...] = ()

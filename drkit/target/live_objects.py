@@ -6,17 +6,18 @@ The user may run ``drkit undo`` right after ``kubectl delete namespace``, while 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cache, partial
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.waiting import NotReady, wait_for
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.target.admin_api import AdminApi, admin_api
 
-_DELETION_SECONDS = 600.0
+_DELETION_SECONDS = 180.0
 
 
 class AlsoNeeded(PreflightFailed):
@@ -86,7 +87,7 @@ def wait_for_deletions(call: StepCall) -> None:
     """Wait until no namespace of the plan is being deleted. Until then, the API server refuses its objects.
 
     Raises:
-        RestoreFailed: the deletion of a namespace takes more than ten minutes.
+        RestoreFailed: the deletion of a namespace takes more than three minutes.
     """
     api = admin_api(call)
 
@@ -94,21 +95,32 @@ def wait_for_deletions(call: StepCall) -> None:
         if not _is_terminating(_read_namespace(api, name)):
             continue
 
-        call.context.reporter.note(f"namespace {name} is being deleted; waiting until that has finished")
+        call.context.reporter.note(f"namespace {name} is being deleted; waiting up to three minutes for that")
         wait_for(
             f"the deletion of namespace {name}",
             partial(_check_deleted, api, name),
             seconds=_DELETION_SECONDS,
             error=RestoreFailed,
-            hint=f"find the finalizer that blocks it: kubectl describe namespace {name}",
+            hint="wait for the controller of each finalizer; if that is gone, remove the finalizer with kubectl edit",
         )
 
 
 def _check_deleted(api: KubeApi, name: str) -> None:
     namespace = _read_namespace(api, name)
     if _is_terminating(namespace):
-        remaining_content = fields.condition(namespace, "NamespaceContentRemaining")
-        raise NotReady(fields.text(remaining_content, "message"))
+        raise NotReady("; ".join(_describe_remains(api, name, namespace)))
+
+
+def _describe_remains(api: KubeApi, name: str, namespace: Object | None) -> Iterator[str]:
+    """Since Kubernetes 1.33, the pods are deleted first, and the namespace's conditions may say nothing of them."""
+    for pod in list_if_served(api, f"/api/v1/namespaces/{name}/pods"):
+        finalizers = ", ".join(pod["metadata"].get("finalizers", ()))
+        reason = f"has the finalizer {finalizers}" if finalizers else "has not stopped"
+        yield f"pod {fields.name(pod)} {reason}"
+
+    for condition in fields.items(namespace, "status", "conditions"):
+        if condition["status"] == "True":
+            yield fields.text(condition, "message")
 
 
 def _read_namespace(api: KubeApi, name: str) -> Object | None:

@@ -43,9 +43,14 @@ _log = logging.getLogger(__name__)
 
 _SSH_SECONDS = 30.0
 
-# $1: the unit of k3s. A machine without the node's password was reinstalled.
+# $1: the unit of k3s. A machine without the node's password was reinstalled. k3s-uninstall.sh leaves only that file.
 _STATE_SCRIPT = """
-if [ -e /etc/rancher/node/password ]; then systemctl show --property=ActiveState --value "$1"; else echo blank; fi
+has_k3s() { systemctl cat "$1" >/dev/null 2>&1 || [ -e /etc/rancher/k3s ] || [ -e /var/lib/kubelet ]; }
+
+if [ -e /etc/rancher/node/password ] && has_k3s "$1"
+then systemctl show --property=ActiveState --value "$1"
+else echo blank
+fi
 """
 _CONDITIONS = {"blank": NodeCondition.LOST, "inactive": NodeCondition.STOPPED}
 
@@ -222,7 +227,7 @@ def _find_damage(
     conditions = {node.condition for node in nodes}
 
     if conditions <= {NodeCondition.LOST}:
-        message = "the cluster has no other node that answers" if is_chosen else "no node of the cluster answers"
+        message = f"no {'other ' if is_chosen else ''}node of the cluster answers and has k3s"
         raise ClusterIsLost(message, "rebuild it: drkit restore --to new-cluster")
 
     # Starting a worker helps only if it finds an API server.

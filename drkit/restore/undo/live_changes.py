@@ -37,6 +37,7 @@ from drkit.common.errors import (
     NodeUnreachable,
     PreflightFailed,
     SourceFailed,
+    VerificationFailed,
 )
 from drkit.common.values import Ref
 from drkit.restore.open_backups import Backups
@@ -50,8 +51,11 @@ from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.executor import unrecorded_call
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.survey import FoundData
+from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
 
+_BLOCK_BYTES = 1024**2
 _NOT_SAVED = "cannot save the current state, so it was not changed"
 
 
@@ -220,13 +224,32 @@ class LiveData:
             raise _refuse_unsaved(context, error.message, selectors, causes, error.hint) from error
 
         sealed = [entry for entry in outcome.descriptor.sources if entry.stored and entry.vault not in outcome.unsealed]
-        entries = {entry.name: entry for entry in sealed if entry.ok or entry.traits.usable_if_partial}
+        errors = dict(outcome.errors)
+        entries = {}
+        for entry in sealed:
+            if entry.name not in entries and (entry.ok or entry.traits.usable_if_partial):
+                try:
+                    self._read_back(entry)
+                    entries[entry.name] = entry
+                except VerificationFailed as error:
+                    errors[entry.name] = error
+
         if failed := [selector for selector in selectors if _source_of(selector) not in entries]:
             reason = f"the backup of {', '.join(sorted(names - entries.keys()))} failed"
-            raise _refuse_unsaved(context, reason, failed, outcome.errors)
+            raise _refuse_unsaved(context, reason, failed, errors)
 
         context.shared(SavedState).entries |= entries
         self._announce(context, outcome.descriptor.id, selectors)
+
+    def _read_back(self, entry: SourceEntry) -> None:
+        """Raise ``VerificationFailed`` if a new archive shares a damaged chunk with an older one.
+
+        Of a volume, the step reads back only the files that it replaces.
+        """
+        if entry.linked is None:
+            with open_checked(self._site.vaults[entry.vault], entry) as reader:
+                while reader.read(_BLOCK_BYTES):
+                    pass
 
     def _discover(self, names: Collection[str]) -> list[Source]:
         """Return the sources as a backup finds them. One that it does not find fails."""

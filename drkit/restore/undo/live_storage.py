@@ -246,17 +246,22 @@ class _LiveStorage:
 
         paths = spellings(self._request.paths)
         inner = self._find_inner_volumes(volume, node)
+        warnings = [f"{volume.source} leaves {path} alone: it belongs to {owner}" for path, owner in inner.items()]
+
+        has_no_directory = bool(volume.stored_on) and directory is not None and _is_missing(directory)
+        if has_no_directory:
+            warnings.append(f"{volume.path} no longer exists on {node}; if its disk is not mounted, mount that first")
+
         return FoundData(
             kept=self._describe_survivor(volume, directory),
             old_volume=fields.name(volume.stored_on) if volume.is_released else "",
             node=node,
+            has_no_directory=has_no_directory,
             has_named_paths=bool(paths) and (directory is None or has_any_path(directory, paths)),
             other_writers=self._find_other_writers(volume, node, list(inner)),
             inner_volumes=tuple(str(path.relative_to(volume.path)) for path in inner),
             exclude=self._find_exclusions(volume),
-            warnings=tuple(
-                f"{volume.source} leaves {path} alone: it belongs to {owner}" for path, owner in inner.items()
-            ),
+            warnings=tuple(warnings),
         )
 
     def _connect_node(self, name: str) -> Node | None:
@@ -427,6 +432,13 @@ class _LiveStorage:
                 is_on_node = mount.node == node or self._pinned_nodes(stored_on) == {node}
                 if local_path(stored_on) and mount.is_writable and is_on_node:
                     yield PurePosixPath(local_path(stored_on), mount.sub_path), mount
+
+
+def _is_missing(directory: VolumeDirectory) -> bool:
+    try:
+        return not has_any_path(directory, ["."])
+    except NodeUnreachable:  # the step that needs the node reports that
+        return False
 
 
 def _claim_of(volume: Object) -> Ref | None:

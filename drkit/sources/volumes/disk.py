@@ -57,7 +57,8 @@ def require_disk(directory: VolumeDirectory) -> str:
     if result.status != 0 or len(sections) != _SECTIONS:
         raise SourceFailed(
             f"{node.name}: {directory.path} is not a readable directory",
-            "check that its disk is mounted; if it is a symlink, replace that with a bind mount",
+            "check that its disk is mounted; if it is a symlink, replace that with a bind mount;"
+            " if it was deleted, drkit undo brings it back",
         )
 
     real_path, mount_table, fstab = sections

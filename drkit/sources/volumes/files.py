@@ -77,7 +77,8 @@ class RestoredFiles(Value):
         kept: the first entries that still differ from the backup, because they were not to be replaced.
         deleted: the first entries that were deleted, because the backup does not have them.
         excluded: the first entries that were not replaced, because a backup would leave them out.
-        unsaved: the first entries that have changed since the volume was saved. If there are any, nothing was changed.
+        unsaved: the first entries that have changed since the volume was saved, or whose saved copy is damaged. If
+            there are any, nothing was changed.
     """
 
     files: int

@@ -30,7 +30,14 @@ from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.direct_reads import DirectReads
 from drkit.sources.volumes.disk import has_entries, measure_free_bytes, require_disk
-from drkit.sources.volumes.files import RestoredFiles, archive_arguments, note_damage, open_repository, spellings
+from drkit.sources.volumes.files import (
+    RestoredFiles,
+    archive_arguments,
+    linked_archive,
+    note_damage,
+    open_repository,
+    spellings,
+)
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.sources.volumes.source import OpenedVolume
 from drkit.sources.volumes.storage_waits import awaiting_storage
@@ -46,6 +53,7 @@ from drkit.target.infrastructure import Infrastructure
 from drkit.target.live_objects import LiveObjects
 from drkit.target.machines import TargetMachines
 from drkit.vault.connection_budget import RESTORE_TRANSFER_SLOTS
+from drkit.vault.points.descriptor import SourceEntry
 
 _log = logging.getLogger(__name__)
 
@@ -118,7 +126,8 @@ class _ClaimStep(Step):
 
             # New nodes have no directory for a static local volume yet.
             has_new_nodes = machines.planned or call.context.policies.fills_new_cluster
-            if has_new_nodes and not directory.is_mount:
+            is_deleted = call.context.survey.data_of(self.source).has_no_directory
+            if (has_new_nodes or is_deleted) and not directory.is_mount:
                 directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
 
             require_disk(directory)
@@ -303,7 +312,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
 
     def may_have_files(self, call: StepCall) -> bool:
         """Return whether it is worth calling ``open_claim``, which creates a place that is missing."""
-        return self._is_bound(call.context)
+        return self._is_bound(call.context) and not call.context.survey.data_of(self.source).has_no_directory
 
     def require_only_additions(self, call: StepCall) -> None:
         if call.context.request.volumes == KEEP_EXISTING or not self.may_have_files(call):
@@ -354,7 +363,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
             prefer = self.preferred_side(call, directory)
 
             restored = self._merge(call, directory, prefer)
-            if restored.unsaved:
+            if restored.unsaved:  # this save also stores again what is damaged in the vault
                 _log.info("saving %s now: no saved point has %s", self.source, restored.unsaved)
                 call.context.shared(SavedState).save([self.source], [self._as_source(call, directory)])
                 restored = self._merge(call, directory, prefer)
@@ -394,6 +403,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
             exact=self._exact_paths(call, prefer),
             earlier_archive=self._earlier_archive(call),
             saved_at=saved_at if saved.is_required else None,
+            saved_archive=archive_arguments(entry) if entry and _share_repository(entry, call.source) else None,
         )
 
     def _exact_paths(self, call: StepCall, prefer: str) -> list[str]:
@@ -471,6 +481,10 @@ class ReattachVolumes(Step):
     def run(self, call: StepCall) -> None:
         infrastructure = call.context.shared(Infrastructure)
         infrastructure.provider.take_over_volumes(infrastructure.desired)
+
+
+def _share_repository(one: SourceEntry, other: SourceEntry) -> bool:
+    return one.vault == other.vault and linked_archive(one).repository == linked_archive(other).repository
 
 
 def _bind_claim(api: KubeApi, claim: Ref, node_name: str) -> None:

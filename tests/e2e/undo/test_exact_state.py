@@ -23,7 +23,7 @@ from drkit.sources.objects.restore.steps import RestoreOwners
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
-from tests.support.lab.live_wiki import CNPG, WIKI, LiveWiki, live_wiki
+from tests.support.lab.live_wiki import CNPG, WIKI, LiveWiki, definition, live_wiki
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -201,3 +201,30 @@ def test_deleted_cluster_comes_back_with_its_secrets(wiki: LiveWiki) -> None:
     changes = {change.description for change in result.changes}
     assert {"create Cluster wiki/db", "create Secret wiki/db-superuser"} <= changes
     assert wiki.query() == "good"
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize(
+    "name", ["manifests/-/CustomResourceDefinition/certificates.example.org", "wiki/certificate/a"]
+)
+def test_deleted_definition_comes_back_with_its_objects_and_their_secrets(wiki: LiveWiki, name: str) -> None:
+    wiki.plane.make([definition("Certificate", "example.org")])
+    for site in ("a", "b"):
+        metadata = {"name": site, "namespace": "wiki"}
+        wiki.plane.make([{"apiVersion": "example.org/v1", "kind": "Certificate", "metadata": metadata}])
+        uid = wiki.api.get(f"/apis/example.org/v1/namespaces/wiki/certificates/{site}")["metadata"]["uid"]
+
+        owner = {"apiVersion": "example.org/v1", "kind": "Certificate", "name": site, "uid": uid}
+        wiki.plane.make([make("Secret", site) | {"metadata": {**metadata, "ownerReferences": [owner]}}])
+    wiki.back_up(*ALL_KINDS)
+
+    wiki.plane.kubectl("delete", "crd/certificates.example.org")
+    wiki.plane.kubectl("delete", "--namespace=wiki", "--ignore-not-found", "secret/a", "secret/b")
+
+    result = undo(wiki, name)
+
+    created = {f"create {kind} wiki/{site}" for kind in ("Certificate", "Secret") for site in ("a", "b")}
+    assert {change.description for change in result.changes} == {
+        "create CustomResourceDefinition certificates.example.org",
+        *created,
+    }

@@ -5,6 +5,7 @@ Each test leaves the namespace as it was backed up. ``tests/histories`` searches
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 from collections.abc import Iterator
@@ -183,6 +184,38 @@ def test_write_after_the_save_is_saved_too(wiki: LiveWiki, monkeypatch: pytest.M
     follow(wiki, result.revert)
     assert wiki.page.read_text() == "late"
     wiki.write("good")
+
+
+@pytest.mark.hours
+def test_file_is_not_deleted_while_its_save_shares_a_damaged_chunk(wiki: LiveWiki) -> None:
+    video = wiki.page.with_name("video")
+    content = os.urandom(1_000_000)
+    video.write_bytes(content)
+    wiki.back_up(*ALL_KINDS)
+
+    vault = wiki.site.vaults["cluster"]
+    repository = Path(vault.linked(vault.linked_name("shop", "volumes/wiki/pages")).repository.url)
+    (segment,) = (file for file in repository.glob("data/*/*") if file.stat().st_size > len(content))
+    with segment.open("r+b") as file:
+        file.seek(len(content) // 2)
+        file.write(b"damage")
+    video.rename(video.with_name("only-copy"))
+
+    report = undo(wiki, "wiki/pages").report
+
+    assert report
+    assert (report.partial, video.read_bytes() == content) == ((), True)
+    video.unlink()
+    wiki.back_up(*ALL_KINDS)
+
+
+@pytest.mark.hours
+def test_deleted_directory_of_a_bound_claim_comes_back(wiki: LiveWiki) -> None:
+    shutil.rmtree(wiki.directory / "pages")
+
+    undo(wiki, "wiki/pages")
+
+    assert wiki.page.read_text() == "good"
 
 
 @pytest.mark.hours

@@ -51,10 +51,9 @@ def _object(version: str, kind: str, name: str, **body: Any) -> Object:
     return {"apiVersion": version, "kind": kind, "metadata": {"name": name, "namespace": "wiki"}, **body}
 
 
-def _definition(kind: str) -> Object:
+def definition(kind: str, group: str = "postgresql.cnpg.io") -> Object:
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     plural = f"{kind.lower()}s"
-    group = "postgresql.cnpg.io"
     version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
     spec = {"group": group, "scope": "Namespaced", "names": {"plural": plural, "kind": kind}, "versions": [version]}
     return _object("apiextensions.k8s.io/v1", "CustomResourceDefinition", f"{plural}.{group}", spec=spec)
@@ -280,7 +279,7 @@ def live_wiki(directory: Path, lab_directory: Path, *, in_memory: bool = True) -
 
         status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
         cluster.api.create("/api/v1/nodes", {"metadata": {"name": NODE}, "status": status})
-        cluster.make([_definition("Cluster"), _definition("Pooler")])
+        cluster.make([definition("Cluster"), definition("Pooler")])
         cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
 
         wiki = LiveWiki(directory, cluster, server.postgres, pod, in_memory=in_memory)

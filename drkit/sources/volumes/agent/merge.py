@@ -18,6 +18,7 @@ import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from os.path import basename
 from pathlib import Path
 from typing import NamedTuple
@@ -25,6 +26,7 @@ from typing import NamedTuple
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, as_pattern, format_names
+from drkit.sources.volumes.agent.read import find_damaged
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, is_below, list_inner_mounts, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
@@ -79,6 +81,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
     exact: Sequence[str],
     earlier_archive: Mapping[str, str] | None,
     saved_at: int | None,
+    saved_archive: Mapping[str, str] | None,
 ) -> Fields:
     """Restore and verify the files under the paths, and return the fields of ``RestoredFiles``.
 
@@ -92,6 +95,7 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
         earlier_archive: the one that the volume was just filled from. A file that is the same in both is not read.
         saved_at: when the save of the volume began, in nanoseconds since 1970. What that save does not have is neither
             replaced nor deleted. None if nothing has to be saved.
+        saved_archive: that save, if it is in this repository. What cannot be read from it counts as not saved.
     """
     with repository.open() as opened:
         stored = opened.archive(archive, archive_id)
@@ -124,6 +128,10 @@ def merge(  # noqa: PLR0913 - the arguments of a task are the fields of its requ
 
             changed = _changed_since(saved_at, writes, removals, walk)
             return format_names(changed + _changed_since(saved_at, [], cleared, Walk(repository.controller)))
+
+        saved = opened.archive(saved_archive["archive"], saved_archive["archive_id"]) if saved_archive else None
+        if saved and (unreadable := format_names(_find_unreadable(saved, set(writes), {*removals, *cleared}))):
+            return {"files": 0, "problems": [], "unsaved": unreadable, "damaged": unreadable}
 
         files = 0
         damaged = []
@@ -352,6 +360,21 @@ def _changed_since(time: int, writes: Sequence[str], removals: Sequence[str], wa
         entries += walk.below(name)
 
     return sorted({name for name, status in entries if status.st_ctime_ns >= time})
+
+
+def _find_unreadable(saved: VolumeArchive, writes: set[str], removals: set[str]) -> list[str]:
+    """Return the files that would be lost, and whose saved copy is damaged.
+
+    Borg does not store a chunk again that it has already, so a new archive shares the damage of older ones.
+    """
+    at_stake = {}
+    for item, chunks in saved.contents():
+        is_removed = not removals.isdisjoint((item.path, *parents(item.path)))
+        if is_removed or item.path in writes:
+            at_stake[item.path] = [chunk.id for chunk in chunks]
+
+    damaged = find_damaged(saved.repository, dict.fromkeys(chain.from_iterable(at_stake.values())))
+    return [path for path, ids in at_stake.items() if not damaged.isdisjoint(ids)]
 
 
 def _take_out_added(sides: Sides, walk: Walk, paths: Sequence[str]) -> list[str]:
