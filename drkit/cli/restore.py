@@ -206,6 +206,7 @@ def restore(
 def _repair(site: Site, request: RestoreRequest, confirmation: str, *, plan: bool, as_json: bool) -> str:
     """Repair the cluster, or return the target of a restore: if there is no cluster, or none of its nodes is left."""
     from drkit.cli.repair import run_and_show_repair, show_proposal
+    from drkit.config.sections import NEW_CLUSTER
     from drkit.restore.repair.examine import ClusterIsLost
 
     config = site.config
@@ -218,8 +219,9 @@ def _repair(site: Site, request: RestoreRequest, confirmation: str, *, plan: boo
         else:
             run_and_show_repair(site, request, confirmation, as_json=as_json)
     except ClusterIsLost as error:
-        target = request.target or next(iter(config.rebuild_targets), "")
-        if not target:
+        # The old machines are no target to rely on. But if they are left without k3s, the user may name them.
+        target = request.target or next(iter(config.rebuild_targets), NEW_CLUSTER)
+        if target not in config.all_targets:
             error.hint = (
                 "name the machines for a rebuild, and repeat this command: drkit init --spare ADDRESS\n"
                 "that may be a node from which k3s is gone; for new Hetzner servers: HCLOUD_TOKEN=… drkit init"

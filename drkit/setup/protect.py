@@ -130,6 +130,10 @@ def _needs_backup(site: Site, reporter: Reporter) -> bool:
         prefixes += ("wal/",)
 
     status, _ = read_status(site, reporter)
+    is_down = status.health is not None and status.health.is_down
+    if is_down and status.recovery_points:  # the user is naming the machines for a restore
+        return False
+
     if any(finding.is_failure and finding.subject.startswith(prefixes) for finding in status.findings):
         return True
 
