@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 from tests.histories.applications import LAYOUTS, Application
 from tests.histories.events.registry import Role, event
 from tests.histories.judge.contents import CONTROL_FILE, LOST_CONTROL_FILE, SERVER_DIRECTORY
@@ -10,6 +12,7 @@ from tests.histories.rig.api import Object
 from tests.histories.rig.cluster import SERVER, WORKER
 from tests.histories.rig.kubelet import IMAGE_PREFIX
 from tests.histories.world import World
+from tests.support.hollow.node_agent import STORAGE
 
 _DATABASES = (*["none"] * 20, *["sqlite"] * 9, "postgres", "mariadb", "outside", "outside")
 """A server costs as much time as ten other applications, so it is rare."""
@@ -177,6 +180,20 @@ def delete_claim(world: World, app: Application) -> bool:
         return False
 
     world.cluster.api.delete(path)
+    return True
+
+
+@event(Role.CHANGE)
+def remove_directory(world: World, app: Application) -> bool:
+    """Remove the directory of a claim on its node, while the workloads are stopped. The claim stays bound."""
+    pattern = f"{STORAGE}/*_{app.name}_data".removeprefix("/")
+    directories = [path for disk in world.cluster.disks.values() for path in disk.glob(pattern)]
+    if not directories or not delete(world, app, what="workloads"):
+        return False
+
+    world.cluster.settle()
+    for directory in directories:
+        shutil.rmtree(directory, ignore_errors=True)  # the provisioner may be removing an earlier one
     return True
 
 
