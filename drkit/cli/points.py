@@ -140,6 +140,8 @@ def _describe_verification(point: ListedPoint) -> str:
     verified = point.verified
     if verified is None:
         return "partial" if point.partly_verified else "no"
+    if not point.complete:
+        return "partial"
 
     level = "deep" if verified.level == RESTORED else verified.level
     return f"{verified.at:%Y-%m-%d} ({level})"

@@ -208,6 +208,7 @@ def _repair(site: Site, request: RestoreRequest, confirmation: str, *, plan: boo
     from drkit.cli.repair import run_and_show_repair, show_proposal
     from drkit.config.sections import NEW_CLUSTER
     from drkit.restore.repair.examine import ClusterIsLost
+    from drkit.steps.repair import spare_command
 
     config = site.config
     if not config.cluster.is_configured:
@@ -223,7 +224,7 @@ def _repair(site: Site, request: RestoreRequest, confirmation: str, *, plan: boo
         target = request.target or next(iter(config.rebuild_targets), NEW_CLUSTER)
         if target not in config.all_targets:
             error.hint = (
-                "name the machines for a rebuild, and repeat this command: drkit init --spare ADDRESS\n"
+                f"name the machines for a rebuild, and repeat this command: {spare_command()}\n"
                 "that may be a node from which k3s is gone; for new Hetzner servers: HCLOUD_TOKEN=… drkit init"
             )
             raise

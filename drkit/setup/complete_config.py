@@ -336,21 +336,31 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
 
 
 def _spare_settings(config: Config, nodes: Sequence[NodeView], addresses: Sequence[str]) -> Changes:
-    """Return a target of existing machines. The addresses replace the k3s servers first, and then the agents."""
+    """Return a target of existing machines.
+
+    A node's own address replaces that node. The others replace the k3s servers first, and then the agents.
+    """
     if NEW_CLUSTER in config.targets and config.targets[NEW_CLUSTER].creates_machines:
         raise UsageError(f"--spare: the target {NEW_CLUSTER} creates its own machines", "omit --spare")
 
-    servers = [node.name for node in nodes if node.is_server]
-    agents = [node.name for node in nodes if not node.is_server]
-    names = [*servers, *agents]
-    if len(addresses) != len(names):
-        raise UsageError(f"--spare: expected one address for each of {', '.join(names)}")
+    servers_first = sorted(nodes, key=lambda node: not node.is_server)
+    if len(addresses) > len(nodes):
+        raise UsageError(f"--spare: expected at most one address for each of {', '.join(node.name for node in nodes)}")
 
-    spares = [{"name": name, "address": address} for name, address in zip(names, addresses, strict=True)]
+    own = {node.name: address for node in nodes for address in addresses if address in node.ips}
+    other_nodes = [node.name for node in servers_first if node.name not in own]
+    other_addresses = [address for address in addresses if address not in own.values()]
+    address_of = own | dict(zip(other_nodes, other_addresses, strict=False))
+
+    spares: dict[str, list[dict[str, str]]] = {"server": [], "agent": []}
+    for node in nodes:
+        if node.name in address_of:
+            spares[node.role].append({"name": node.name, "address": address_of[node.name]})
+
     return {
         ("targets", NEW_CLUSTER, "provider"): "ssh",
-        ("targets", NEW_CLUSTER, "servers"): spares[: len(servers)],
-        ("targets", NEW_CLUSTER, "agents"): spares[len(servers) :],
+        ("targets", NEW_CLUSTER, "servers"): spares["server"],
+        ("targets", NEW_CLUSTER, "agents"): spares["agent"],
     }
 
 

@@ -102,9 +102,13 @@ def ensure_backup(file: Path, reporter: Reporter) -> Iterator[Finding]:
         is_due = _needs_backup(site, reporter)
 
     if is_due:
-        yield _back_up(site, reporter)
+        backed_up = _back_up(site, reporter)
+        yield backed_up
+
         site = open_site(file)  # the first backup has created the signing key
-        yield from attempt("verification", _verify(site, reporter))
+        for outcome in attempt("verification", _verify(site, reporter)):
+            if outcome.is_failure or not backed_up.is_failure:  # an incomplete backup is not called intact
+                yield outcome
     else:
         _log.info("skipping the backup: no source is new, and the status has no problem that it would fix")
 

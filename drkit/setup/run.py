@@ -34,7 +34,7 @@ from drkit.setup.bind_cluster import bind_cluster
 from drkit.setup.changes import list_changes, setup_record
 from drkit.setup.chart.offer_downloads import offer_downloads
 from drkit.setup.chart.values import enable_chart, link_values, require_dead_mans_switch, require_read_credentials
-from drkit.setup.complete_config import add_basics, find_unused_location, relocate_vaults
+from drkit.setup.complete_config import add_basics, add_target, find_unused_location, relocate_vaults
 from drkit.setup.config_file import OTHER_SETUP_HINT
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import NO_TOKEN, PLACEHOLDER_VAULT_URL, TOKEN_VARIABLE, DiscoveredCluster, discover_cluster
@@ -110,6 +110,9 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         list_login(file)
         if request.config_only:
             add_basics(file, request.choices)
+        if request.config_only and request.choices.spares:
+            for outcome in add_target(file, request.choices):
+                reporter.note(outcome)
 
         if next_step := _find_next_step(request, created):
             with offering_owner_keys(owner_key):

@@ -84,6 +84,8 @@ class Repair(Value):
     damage: Damage
     nodes: tuple[ExaminedNode, ...]
     data: LostData = LostData()
+    stranded: tuple[str, ...] = ()
+    """The workloads that select only lost nodes. Empty if the API server does not work."""
 
     @property
     def lost(self) -> list[ExaminedNode]:
@@ -110,3 +112,8 @@ class Repair(Value):
     def has_api(self) -> bool:
         """Whether the API server works throughout the repair."""
         return self.damage is Damage.NODES
+
+
+def spare_command(address: str = "ADDRESS") -> str:
+    """Return the command that names a spare machine, and does nothing else to a cluster that is broken."""
+    return f"drkit init --spare {address} --config-only"

@@ -36,6 +36,7 @@ _UNUSED_DAYS = 30
 
 _INTACT = "intact"
 _MISSING = "missing"
+_NOT_ROOT = "the SSH user cannot become root"
 
 # The file "checked" says on which day, and since which boot, the digests were right. Reading all files before each
 # backup would cost as much as the backup of an unchanged volume.
@@ -75,6 +76,7 @@ for parent; do
     rm -f "$trial" 2>/dev/null
     [ "$status" -ne 0 ] || {{ echo "$machine {_MISSING} $parent"; exit; }}
 done
+[ "$(id -u)" = 0 ] || {{ echo "{_NOT_ROOT}" >&2; exit 1; }}
 echo "each of these is read-only, full or mounted with noexec: $*" >&2
 exit 1
 """
@@ -161,6 +163,8 @@ def _run(node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline:
     except DeadlineExceeded as error:
         raise SourceFailed(f"{problem}: {error}", "check the node's load and the network", transient=True) from error
 
+    if result.status != 0 and _NOT_ROOT in result.stderr:
+        raise SourceFailed(f"{problem}: {_NOT_ROOT}", "give that user sudo without a password", final=True)
     if result.status != 0:
         hint = f"they need tar, gzip, and 60 MB in {DIRECTORIES[0]}; fix that on the node, and run it again"
         raise SourceFailed(f"{problem}: {process.tail(result.stderr)}", hint)

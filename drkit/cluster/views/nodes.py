@@ -11,9 +11,11 @@ from typing import Literal
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import Items, LabelSelector, ObjectView, View, api_resource, at
 from drkit.common.values import Timestamp
 
+_REQUIRED_AFFINITY = "requiredDuringSchedulingIgnoredDuringExecution"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
 CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
 _MASTER_LABEL = "node-role.kubernetes.io/master"
@@ -175,3 +177,19 @@ class UpgradePlanView(ObjectView):
     def selects(self, node: NodeView) -> bool:
         """Return whether the plan upgrades a node. Without a selector, it upgrades none."""
         return self.selector is not None and self.selector.matches(node.labels)
+
+
+def selects_node(pod_spec: Object, node: NodeView) -> bool:
+    """Return whether a node meets a pod's ``nodeName``, ``nodeSelector`` and required node affinity."""
+    has_name = fields.text(pod_spec, "nodeName") in {"", node.name}
+    has_labels = fields.strings(pod_spec, "nodeSelector").items() <= node.labels.items()
+
+    terms = fields.items(pod_spec, "affinity", "nodeAffinity", _REQUIRED_AFFINITY, "nodeSelectorTerms")
+    has_affinity = not terms or any(_matches_term(term, node) for term in terms)
+
+    return has_name and has_labels and has_affinity
+
+
+def _matches_term(term: Object, node: NodeView) -> bool:
+    by_name = {"matchExpressions": fields.items(term, "matchFields")}
+    return fields.selector_matches(term, node.labels) and fields.selector_matches(by_name, {"metadata.name": node.name})

@@ -18,7 +18,8 @@ from drkit.cluster.kube.connect import bound_to, connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes import inventory
 from drkit.cluster.topology import ClusterTopology, recorded_pools
-from drkit.cluster.views.nodes import ETCD_LABEL, HOSTNAME_LABEL, NodeView
+from drkit.cluster.views.nodes import ETCD_LABEL, HOSTNAME_LABEL, NodeView, selects_node
+from drkit.cluster.workloads.cluster_pods import ClusterPods, split_workload, workload_of
 from drkit.common import process
 from drkit.common.errors import (
     ConfigurationError,
@@ -33,7 +34,7 @@ from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig
 from drkit.restore.cutover.old_cluster import recorded_nodes
 from drkit.restore.rebuild.install_k3s import UNITS
-from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair
+from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair, spare_command
 from drkit.target.admin_api import ApiMachine, open_api_access
 from drkit.target.fenced_nodes import read_fenced_nodes
 from drkit.target.machines import connect_examined
@@ -169,6 +170,23 @@ def _combine(
     return tuple(nodes.values())
 
 
+def find_stranded(api: KubeApi, lost: Sequence[ExaminedNode]) -> tuple[str, ...]:
+    """Return the workloads that select a lost node, and no other one."""
+    nodes = NodeView.read_all(api)
+    lost_names = {node.name for node in lost}
+    stranded = set()
+
+    for pod in ClusterPods(api).expected():
+        workload = workload_of(pod)
+        kind, _name = split_workload(workload)
+        selected = {node.name for node in nodes if selects_node(fields.mapping(pod, "spec"), node)}
+
+        if kind in {"Deployment", "StatefulSet"} and selected and selected <= lost_names:
+            stranded.add(str(workload))
+
+    return tuple(sorted(stranded))
+
+
 def diagnose(state: ClusterState, chosen: Collection[str], datastore: DatastoreType | None) -> Repair | None:
     """Return the smallest repair, or None if all nodes are ready.
 
@@ -265,6 +283,6 @@ def _refuse_unready(nodes: Iterable[ExaminedNode]) -> None:
             raise PreflightFailed(
                 f"{node.name} is not ready, but a machine runs at its address, and may still have its data",
                 f"find the reason with journalctl -u {UNITS[node.role]} on it\n"
-                f"if that machine was reinstalled: drkit restore --node {node.name}\n"
+                f"if that machine was reinstalled: {spare_command(node.address)}; drkit restore --node {node.name}\n"
                 f"to replace it all the same: drkit backup; drkit restore --node {node.name}",
             )

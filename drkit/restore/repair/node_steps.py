@@ -101,6 +101,7 @@ class FenceNodes(Step):
         infrastructure = context.shared(Infrastructure)
         statuses = infrastructure.provider.fence(infrastructure.desired)
         off = {status.name for status in statuses if status.off}
+        reused = infrastructure.provider.machine_addresses(infrastructure.desired)
 
         for node in repair.lost:
             if node.name in off:
@@ -109,7 +110,7 @@ class FenceNodes(Step):
                 connection = context.shared(TargetMachines).existing_node(node)
                 install_k3s.disable_k3s(connection, node.role)
                 call.note(f"k3s is stopped and disabled on {node.name}, which keeps its files")
-            else:
+            elif node.address not in reused:
                 call.warn(f"{node.name} could not be reached; reinstall it before you use it again")
 
         return FencedCluster.of(statuses)
@@ -368,7 +369,8 @@ class FinishNodes(Step):
             move_floating_ips(call)
 
         for created in machines.created.values():
-            if gone := sorted(set(created.old_addresses) - {*created.node.addresses, created.server.address}):
+            routable = {address for address in created.old_addresses if not address.startswith("fe80:")}
+            if gone := sorted(routable - {*created.node.addresses, created.server.address}):
                 call.reissue("DNS records, if any", f"replace {', '.join(gone)} with {created.server.address}")
 
 

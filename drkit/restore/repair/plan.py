@@ -38,7 +38,7 @@ from drkit.sources.volumes.surviving_steps import RenewClaim
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.repair import Damage, Repair
+from drkit.steps.repair import Damage, Repair, spare_command
 from drkit.steps.request import RestoreRequest
 from drkit.target.machines import machine_step_id
 
@@ -123,7 +123,14 @@ def _choose_machines(draft: PlanDraft, repair: Repair) -> list[PlannedMachine]:
     if "server" not in roles:
         raise PreflightFailed(
             f"{lost[0].name} must be replaced, and there is no machine for that",
-            "name a spare machine: drkit init --spare ADDRESS",
+            f"name a spare machine: {spare_command()}",
+        )
+
+    if repair.stranded and not machines and not draft.request.without_replacement:
+        raise PreflightFailed(
+            f"{', '.join(repair.stranded)} cannot run on the other nodes, and there is no machine for a new one",
+            f"name a spare machine, which may be the reinstalled node: {spare_command()}\n"
+            "or move the data to the other nodes, and change the nodeSelector yourself: --without-replacement",
         )
 
     return machines

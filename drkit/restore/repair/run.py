@@ -28,7 +28,7 @@ from drkit.restore.planner import planned_sources
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.rebuild.node_steps import RestoreDatastore
-from drkit.restore.repair.examine import diagnose, examine_cluster
+from drkit.restore.repair.examine import diagnose, examine_cluster, find_stranded
 from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
 from drkit.restore.repair.newer_state import saving_workers
 from drkit.restore.repair.node_steps import KeepServer, RemoveNodes
@@ -95,7 +95,7 @@ def propose_repair(backups: Backups, request: RestoreRequest) -> RepairProposal:
             api = examined.api if repair.damage is not Damage.DATASTORE else None
             storage = _read_storage(api) if api else _read_backed_up_storage(backups, sources)
             data = find_lost_data(storage, backups.archives(newest.values()).values(), repair.lost)
-            repair = repair.replace(data=data)
+            repair = repair.replace(data=data, stranded=find_stranded(api, repair.lost) if api else ())
 
     plan = _plan(backups, request, repair, newest)
     actions = list(_describe_actions(plan, repair))

@@ -103,7 +103,8 @@ def check_points(facts: StatusFacts) -> Iterator[Finding]:
 
     for finding in shrinkage_findings(facts.shrinkage):
         _, _, point_id = finding.subject.rpartition("/")
-        yield finding.replace(severity=Severity.ERROR, hint=f"drkit status accept smaller/{point_id}  # or drkit undo")
+        hint = f"drkit status accept smaller/{point_id}  # or drkit undo NAME"
+        yield finding.replace(severity=Severity.ERROR, hint=hint)
 
 
 def _needs_own_finding(problem: str, facts: StatusFacts) -> bool:

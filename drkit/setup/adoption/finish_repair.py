@@ -22,9 +22,9 @@ from drkit.common.values import Value
 from drkit.config import loader
 from drkit.config.model import Config
 from drkit.config.references import KeyPath
-from drkit.config.sections import Server
+from drkit.config.sections import LIVE_TARGET, Server
 from drkit.restore.open_backups import open_backups
-from drkit.restore.previous_runs import read_restore
+from drkit.restore.previous_runs import find_resumable, read_previous, read_restore
 from drkit.restore.rebuild.new_machines import list_machines, write_host_keys
 from drkit.restore.repair.run import (
     RepairProposal,
@@ -35,10 +35,10 @@ from drkit.restore.repair.run import (
     run_repair,
 )
 from drkit.restore.report import RestoreReport, build_report
+from drkit.restore.run import resume
 from drkit.restore.undo.run import undo
 from drkit.setup.adoption.adopt_cluster import protect_again
 from drkit.setup.adoption.switch_config import adoption_directory, as_setting, install_key_on_spares
-from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import Role
 from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
@@ -101,7 +101,7 @@ def repair_cluster(
     try:
         file = move_to_disk(site.file)
         _switch_nodes(file, history)
-        data = _load_lost_data(file, history.plan, request, reporter)
+        data = _load_lost_data(file, history, request, reporter)
     except DrkitError as error:
         error.add_hint("the nodes are repaired; to finish, run: drkit restore")
         raise
@@ -192,7 +192,10 @@ def _redirect_kubeconfig(old: Path | str | None, lost_hosts: set[str], server: s
     return file
 
 
-def _load_lost_data(file: Path, plan: RestorePlan, request: RestoreRequest, reporter: Reporter) -> RestoreReport | None:
+def _load_lost_data(
+    file: Path, history: RestoreHistory, request: RestoreRequest, reporter: Reporter
+) -> RestoreReport | None:
+    plan = history.plan
     lost = plan.survey.repair.data.sources if plan.survey.repair else ()
     if not lost:
         return None
@@ -204,7 +207,7 @@ def _load_lost_data(file: Path, plan: RestorePlan, request: RestoreRequest, repo
     awaited = {data.source for data in gate.awaits} if gate else set()
     selectors = tuple(dict.fromkeys(item.selector for item in lost if item.source in awaited))
     if not selectors:
-        return None
+        return _finish_checks(site, history.restore_id, reporter)
 
     # The user has approved this with the repair. Whatever the undo overwrites, it saves.
     undo_request = RestoreRequest(
@@ -214,3 +217,12 @@ def _load_lost_data(file: Path, plan: RestorePlan, request: RestoreRequest, repo
         allow_data_loss=request.allow_data_loss or plan.request.allow_data_loss,
     )
     return undo(site, undo_request, approve=lambda _: None, reporter=reporter).report
+
+
+def _finish_checks(site: Site, repair_id: str, reporter: Reporter) -> RestoreReport | None:
+    """Continue the repair's undo, if it was interrupted after its loads. Ids sort by time."""
+    interrupted = find_resumable(read_previous(site.config, LIVE_TARGET))
+    if interrupted is None or interrupted.restore_id < repair_id:
+        return None
+
+    return resume(site, RestoreRequest(target=LIVE_TARGET), lambda _: None, reporter)

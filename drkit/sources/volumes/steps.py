@@ -273,6 +273,8 @@ class MergeFiles(_ClaimStep, OpeningStep):
 
     def describe_overwrite(self, context: RestoreContext, place: str) -> PlannedChange:
         effect = "added files are deleted" if context.plan.deletes_added else "added files stay"
+        if not self.paths and (excluded := self._exclusions(context)):
+            effect += f"; what backups leave out stays ({', '.join(excluded)})"
         if self._server_paths(context):
             effect += "; all databases in it are replaced, and added ones are deleted"
         if self.clear:
@@ -343,7 +345,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
         config = call.context.config
         vault = call.source.vault
         # No pattern may keep a file of a broken server out of the save, because all of them are removed.
-        patterns = [] if self.clear else self._exclusions(call)
+        patterns = [] if self.clear else self._exclusions(call.context)
         left_alone = [path for path in self.leave_out if path not in self.clear]
 
         return OpenedVolume.of(
@@ -353,10 +355,10 @@ class MergeFiles(_ClaimStep, OpeningStep):
             exclude=[*patterns, *map(as_pattern, left_alone)],
         )
 
-    def _exclusions(self, call: StepCall) -> list[str]:
+    def _exclusions(self, context: RestoreContext) -> list[str]:
         """Return the patterns of what the backup has left out, and of what a backup would leave out now."""
-        found = call.context.survey.data_of(self.source)
-        return list(dict.fromkeys((*VolumeDetails.of(call.source).exclude, *found.exclude)))
+        found = context.survey.data_of(self.source)
+        return list(dict.fromkeys((*VolumeDetails.of(context.sources[self.source]).exclude, *found.exclude)))
 
     def run(self, call: StepCall) -> StepResult:
         with self.open_claim(call) as directory:
@@ -397,7 +399,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
             "merge:merge",
             RestoredFiles,
             paths=spellings(self.paths or ["."]),
-            exclude=self._exclusions(call),
+            exclude=self._exclusions(call.context),
             clear=list(self.clear),
             prefer=prefer,
             exact=self._exact_paths(call, prefer),

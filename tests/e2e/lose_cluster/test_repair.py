@@ -1,5 +1,6 @@
 """``drkit restore`` without a target, on hollow servers: only what is lost is replaced."""
 
+import json
 from typing import Any
 
 import pytest
@@ -160,6 +161,32 @@ def test_repair_of_a_worker_is_killed_in_every_phase(owner: Site, network: Hollo
     server.run(AWAIT_SHOP)
     assert spare.run(READ_ORDERS) == ORDERS
     assert spare.run(f"cat {STARTED_PODS}/shop_web-* | sort --unique") == "orders\n"
+
+
+@pytest.mark.hours
+def test_data_is_not_moved_to_nodes_on_which_its_workload_cannot_run(owner: Site, network: HollowNetwork) -> None:
+    server, worker = start_shop(owner, network)
+    server.run("k3s kubectl label node worker disk=big")
+    selector = json.dumps({"spec": {"template": {"spec": {"nodeSelector": {"disk": "big"}}}}})
+    server.run("k3s kubectl patch --namespace=shop deployment/web --patch-file=/dev/stdin", selector)
+    server.run(AWAIT_SHOP)
+
+    configure(owner, spares=[])
+    owner.run("backup")
+    worker.lose()
+    await_not_ready(server, worker)
+
+    refusal = owner.run("restore", "--confirm=k3s", expect=16).err
+    assert "shop/Deployment/web cannot run on the other nodes" in refusal
+
+    reinstalled = network.boot("reinstalled", worker.address)
+    owner.run("init", f"--spare={reinstalled.address}", "--config-only")
+    kill_at(owner, "applications", "--node=worker")
+    result = repair(owner)
+
+    assert result["data"], "the interrupted check of the applications was left out"
+    assert server.objects("nodes")["worker"]["metadata"]["labels"]["disk"] == "big"
+    assert reinstalled.run(READ_ORDERS) == ORDERS
 
 
 @pytest.mark.hours

@@ -22,7 +22,6 @@ from drkit.availability.audit.failover.placement import (
     eligible_nodes,
     needs_own_node,
     needs_spare_node,
-    selects_node,
 )
 from drkit.availability.audit.failover.profiles import FailoverProfile, SettingChange
 from drkit.availability.audit.node_loss_timing import UNREACHABLE_TAINT, eviction_delay
@@ -34,7 +33,7 @@ from drkit.availability.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOT
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import ObjectView
-from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL, HOSTNAME_LABEL, NodeView
+from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL, HOSTNAME_LABEL, NodeView, selects_node
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView, PostgresView
 from drkit.cluster.views.workloads import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeTaint, NodeView
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeTaint, NodeView, selects_node
 from drkit.cluster.views.pods import PodView
 
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
@@ -16,22 +16,6 @@ def eligible_nodes(pod_spec: Object, nodes: Iterable[NodeView]) -> list[NodeView
     """Return the nodes that a pod selects, and whose permanent taints it tolerates."""
     selected = [node for node in nodes if selects_node(pod_spec, node)]
     return [node for node in selected if all(_tolerates(pod_spec, taint) for taint in node.permanent_taints)]
-
-
-def selects_node(pod_spec: Object, node: NodeView) -> bool:
-    """Return whether a node meets a pod's ``nodeName``, ``nodeSelector`` and required node affinity."""
-    has_name = fields.text(pod_spec, "nodeName") in {"", node.name}
-    has_labels = fields.strings(pod_spec, "nodeSelector").items() <= node.labels.items()
-
-    terms = fields.items(pod_spec, "affinity", "nodeAffinity", _REQUIRED, "nodeSelectorTerms")
-    has_affinity = not terms or any(_matches_term(term, node) for term in terms)
-
-    return has_name and has_labels and has_affinity
-
-
-def _matches_term(term: Object, node: NodeView) -> bool:
-    by_name = {"matchExpressions": fields.items(term, "matchFields")}
-    return fields.selector_matches(term, node.labels) and fields.selector_matches(by_name, {"metadata.name": node.name})
 
 
 def _tolerates(pod_spec: Object, taint: NodeTaint) -> bool:
