@@ -235,6 +235,12 @@ class HostKeyError(VaultUnreachable):
     transient = False
 
 
+class PathNotAllowed(VaultUnreachable):
+    """The line of the SSH key in authorized_keys restricts it to other directories."""
+
+    transient = False
+
+
 class VaultConnectionLost(VaultUnreachable):
     """An established connection to the vault was lost."""
 

@@ -400,7 +400,7 @@ class DrillsConfig(Model):
     token: Secret | None = None
     """Hetzner Cloud API token with write access."""
     address: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9.:-]*$")
-    """The address for HTTP probes, bypassing DNS. Usually the load balancer's."""
+    """The address for HTTP probes of a host name, bypassing DNS. Usually the load balancer's."""
     database: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
     """The PostgreSQL cluster (``namespace/name``) to drill. Default: each in turn."""
     k3s_binary: Path | None = None

@@ -37,14 +37,22 @@ class OwnerLogin:
         return urlsplit(self.vault.url).netloc
 
     def add_keys(self, keys: Path) -> None:
-        """Append the lines of a file that the account does not have yet, or raise ``VaultUnreachable``."""
+        """Add the lines of a file to the account, or raise ``VaultUnreachable``.
+
+        Each replaces drkit's earlier line for its key, because sshd uses the first one.
+        """
         try:
-            present = self.read_keys()
-            missing = [line for line in keys.read_bytes().splitlines() if line not in present]
-            self.write_keys([*present, *missing])
+            new = {key_of(line): line for line in keys.read_bytes().splitlines()}
+            others = [line for line in self.read_keys() if key_of(line) not in new]
+            self.write_keys([*others, *new.values()])
         except VaultUnreachable as error:
             error.hint = f"add the lines of {keys} to {_KEYS} there"
             raise
+
+    def has_file(self, path: str) -> bool:
+        """Return whether the account has a file, or raise ``VaultUnreachable``."""
+        listing = self.run_sftp(f'-ls -1 "{path}"')
+        return any(line.endswith(path) for line in listing.splitlines())
 
     def read_keys(self) -> list[bytes]:
         """Return the lines of the account's file, or raise ``VaultUnreachable``."""
@@ -110,3 +118,10 @@ def logging_in_as_owner(vault: VaultConfig) -> Iterator[OwnerLogin]:
             yield login
         finally:
             login.close()
+
+
+def key_of(line: bytes) -> bytes:
+    """Return the key in a line as drkit writes it: ``restrict,command="…" TYPE KEY drkit-NAME``. Else the line."""
+    *_, key, comment = [b"", b"", *line.split()]
+    is_drkits = line.startswith(b"restrict,command=") and comment.startswith(b"drkit-")
+    return key if is_drkits else line

@@ -51,6 +51,7 @@ from drkit.setup.request import InitRequest
 from drkit.setup.start_jobs import describe_chart_installation
 from drkit.setup.step_outcomes import attempt
 from drkit.setup.vault_access import KeyUploads, open_reached_vaults, reach_vaults, upload_keys
+from drkit.setup.vault_keys import follow_moved_vaults
 from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
 from drkit.sources.downloads.consent import allow_downloads, known_answer
 from drkit.sources.postgres.wal.enable import ArchivingOffer
@@ -289,7 +290,7 @@ def _reach_or_ask_again(request: InitRequest, dialog: Dialog, uploads: KeyUpload
         try:
             reach_vaults(file, request.host_key, dialog, uploads)
             with _suggesting_another_place(file):
-                open_reached_vaults(file, uploads)
+                open_reached_vaults(file, uploads, may_be_empty=bool(request.options.vault))
         except VaultUnreachable as error:
             process.check_interrupt()
             location = find_unused_location(file)
@@ -361,6 +362,7 @@ def _extend_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> S
     if options.vault:
         for message in relocate_vaults(file, options.vault):
             reporter.note(message)
+    follow_moved_vaults(file, load_config(file))
 
     if not has_new_source:
         return None

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from drkit.backup.recovery_key.addresses import account_of
 from drkit.cluster import host_keys
-from drkit.common.errors import HostKeyError, NoRepository, VaultUnreachable, WrongKey
+from drkit.common.errors import HostKeyError, NoRepository, PathNotAllowed, VaultUnreachable, WrongKey
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
@@ -20,6 +20,7 @@ from drkit.setup.owner_login import OwnerLogin, logging_in_as_owner
 from drkit.setup.vault_keys import has_generated_key
 from drkit.vault.borg import BorgVault
 from drkit.vault.site import open_site
+from drkit.vault.ssh_commands import remote_path
 from drkit.vault.ssh_multiplexer import shared_connection
 
 
@@ -48,9 +49,15 @@ class KeyUploads:
         Raises:
             VaultUnreachable: it does, and the user's login fails or is not allowed.
         """
+        is_needed = account_of(vault) not in self._pending and _is_refused(vault)
+        if is_needed:
+            self.log_in(vault, keys)
+
+        return is_needed
+
+    def log_in(self, vault: VaultConfig, keys: Path) -> None:
+        """Have the vault's account get the lines in ``keys``, or raise ``VaultUnreachable``."""
         account = account_of(vault)
-        if account in self._pending or not _is_refused(vault):
-            return False
         if not self._may_log_in:
             raise _refusal(account, keys)
 
@@ -61,7 +68,17 @@ class KeyUploads:
             error.hint = f"check the user and the password, or add the lines of {keys} to .ssh/authorized_keys there"
             raise
 
-        return True
+    def require_repositories(self, config: Config) -> None:
+        """Raise ``NoRepository`` if an account that waits for its keys has none of its vaults, as after a typo."""
+        for account, (login, _keys) in self._pending.items():
+            urls = [vault.url for vault in _remote_vaults(config).values() if account_of(vault) == account]
+
+            if urls and not any(login.has_file(f"{remote_path(url)}/config") for url in urls):
+                location, _, _name = urls[0].rpartition("/")
+                raise NoRepository(
+                    f"there are no backups at {location}",
+                    f"correct the url of each vault; or, to begin anew there, add: --vault {location}",
+                )
 
     def upload(self) -> None:
         """Add the keys, and end the user's logins. Raises ``VaultUnreachable``."""
@@ -88,8 +105,12 @@ def reach_vaults(file: Path, fingerprint: str, dialog: Dialog, uploads: KeyUploa
             uploads.prepare(vault, file.with_name(AUTHORIZED_KEYS_FILE))
 
 
-def open_reached_vaults(file: Path, uploads: KeyUploads) -> None:
-    """Open each vault that does not wait for its keys, or raise ``DrkitError``."""
+def open_reached_vaults(file: Path, uploads: KeyUploads, *, may_be_empty: bool) -> None:
+    """Open each vault that does not wait for its keys, or raise ``DrkitError``.
+
+    Args:
+        may_be_empty: the user has just named the place. Otherwise a setup with backups expects to find them there.
+    """
     site = open_site(file)
     remote = _remote_vaults(site.config)
     is_new_setup = not site.verifier.keys  # the first backup creates the signing key
@@ -98,7 +119,15 @@ def open_reached_vaults(file: Path, uploads: KeyUploads) -> None:
         is_existing_directory = os.path.exists(borg_vault.repository.url)  # noqa: PTH110 - Path.exists may raise
         accepts_key = name in remote and account_of(remote[name]) not in uploads.accounts
         if accepts_key or (is_new_setup and is_existing_directory):
-            _open_vault(borg_vault, is_new_setup=is_new_setup)
+            try:
+                _open_vault(borg_vault, is_new_setup=is_new_setup)
+            except PathNotAllowed:  # the vault has moved
+                if not has_generated_key(file, name, remote[name]):
+                    raise
+                uploads.log_in(remote[name], file.with_name(AUTHORIZED_KEYS_FILE))
+
+    if not (is_new_setup or may_be_empty):
+        uploads.require_repositories(site.config)
 
 
 def upload_keys(file: Path, uploads: KeyUploads) -> None:
@@ -108,6 +137,7 @@ def upload_keys(file: Path, uploads: KeyUploads) -> None:
     site = open_site(file)
     for name, vault in _remote_vaults(site.config).items():
         if account_of(vault) in uploads.accounts:
+            shared_connection(vault.url, vault.ssh).close()  # it keeps the restrictions of its login
             _open_vault(site.vaults[name], is_new_setup=not site.verifier.keys)
 
 

@@ -11,13 +11,13 @@ prune`` frees space. All vaults share a *space key*, which only runs ``df``.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from drkit.common import process, state
 from drkit.common.errors import ConfigurationError
-from drkit.config.model import default_wal_url
+from drkit.config.model import Config, default_wal_url
 from drkit.config.sections import CLUSTER, DATABASES, VaultConfig
 from drkit.config.volume_section import volume_repositories_url
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
@@ -58,12 +58,12 @@ def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Pa
     Returns:
         Each file, and whether it was created. Existing keys are kept.
     """
-    if not url.startswith("ssh://"):
+    if not (vaults and url.startswith("ssh://")):
         return {}
 
     is_new = {}
     lines = []
-    for key in _needed_keys(url, vaults):
+    for key in _needed_keys({vault: f"{url.rstrip('/')}/{vault}" for vault in vaults}):
         path = directory / key.file_name
         is_new[path] = not path.exists()
         public_key = ensure_key(path, key.comment)
@@ -72,6 +72,23 @@ def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Pa
     authorized_keys = directory / AUTHORIZED_KEYS_FILE
     state.write_durably(authorized_keys, "".join(lines))
     return is_new | {authorized_keys: True}
+
+
+def follow_moved_vaults(file: Path, config: Config) -> None:
+    """Write the present directories of the vaults into the lines of their keys. The private keys may be elsewhere."""
+    authorized_keys = file.with_name(AUTHORIZED_KEYS_FILE)
+    generated = {name: vault for name, vault in config.vaults.items() if has_generated_key(file, name, vault)}
+    urls = {name: vault.url for name, vault in generated.items() if vault.is_remote}
+    if not (urls and authorized_keys.exists()):
+        return
+
+    restrictions = {key.comment: key.restrictions for key in _needed_keys(urls)}
+    lines = []
+    for line in authorized_keys.read_text(encoding="utf-8").splitlines():
+        *_options, kind, key, comment = ["", "", "", *line.split()]
+        lines.append(f"{restrictions[comment]} {kind} {key} {comment}\n" if comment in restrictions else f"{line}\n")
+
+    state.write_durably(authorized_keys, "".join(lines))
 
 
 def discard_vault_keys(directory: Path, name: str, vault: VaultConfig) -> None:
@@ -83,15 +100,16 @@ def discard_vault_keys(directory: Path, name: str, vault: VaultConfig) -> None:
         (directory / login[key]).unlink(missing_ok=True)
 
 
-def _needed_keys(parent_url: str, vaults: Sequence[str]) -> Iterator[_VaultKey]:
-    for vault in vaults:
-        url = f"{parent_url.rstrip('/')}/{vault}"
+def _needed_keys(urls: Mapping[str, str]) -> Iterator[_VaultKey]:
+    *_others, last_vault = urls
+
+    for vault, url in urls.items():
         login = vault_login(vault)
         has_volumes = vault == CLUSTER
 
         yield _VaultKey(login["key"], f"drkit-{vault}", vault_key_options(url, with_volumes=has_volumes))
         yield _VaultKey(login["prune_key"], f"drkit-{vault}-prune", _prune_key_options(url, with_volumes=has_volumes))
-        if vault == vaults[-1]:
+        if vault == last_vault:
             yield _VaultKey(login["space_key"], "drkit-space", space_key_options(url))
 
 

@@ -409,9 +409,9 @@ _RULES = (
         ),
     ),
     _Rule(
-        errors.VaultUnreachable,
+        errors.PathNotAllowed,
         "is outside the paths that the SSH key may use",
-        "compare the key's line in the remote authorized_keys with the one that drkit init has written",
+        "check its url; if you have moved the vault: drkit init --upload-keys",
         statuses=frozenset({83}),
         final=True,
     ),

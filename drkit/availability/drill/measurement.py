@@ -17,6 +17,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 import dns.message
@@ -210,11 +211,20 @@ def _http_address(options: ProbeOptions, ingress_address: str) -> ProbeAddress |
     """Return the address that overrides the URL's host, or None to resolve that host."""
     if options.address:
         return _parse_address(options.address)
-    if not ingress_address:
-        return None
 
     url = urlsplit(options.url)
+    if not ingress_address or _is_ip_address(url.hostname or ""):
+        return None
     return ProbeAddress(ingress_address, url.port or _DEFAULT_PORTS[url.scheme])
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+
+    return True
 
 
 def _tcp_request(options: ProbeOptions, ingress_address: str) -> TcpRequest:

@@ -19,7 +19,7 @@ from drkit.config.sections import VaultConfig
 from drkit.setup.chart.node_image import is_pushed
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE
 from drkit.setup.node_key import Machine
-from drkit.setup.owner_login import logging_in_as_owner
+from drkit.setup.owner_login import key_of, logging_in_as_owner
 from drkit.setup.vault_keys import ensure_key
 from drkit.sources.volumes.node_agent import NODE_CACHE
 from drkit.target.machines import authorized_key
@@ -94,14 +94,14 @@ def remove_vault_keys(config: Config, file: Path, vault: VaultConfig, *, has_bac
     keys = set(_maintenance_keys(config, account_of(vault)))
     if not has_backups:
         with suppress(FileNotFoundError):
-            keys |= {_key_of(line) for line in file.with_name(AUTHORIZED_KEYS_FILE).read_bytes().splitlines()}
+            keys |= {key_of(line) for line in file.with_name(AUTHORIZED_KEYS_FILE).read_bytes().splitlines()}
 
     if not keys:
         return
 
     with logging_in_as_owner(vault) as login:
         lines = login.read_keys()
-        remaining = [line for line in lines if _key_of(line) not in keys]
+        remaining = [line for line in lines if key_of(line) not in keys]
         if remaining != lines:
             login.write_keys(remaining)
 
@@ -114,10 +114,3 @@ def _maintenance_keys(config: Config, account: str) -> Iterator[bytes]:
         if path and path.exists():
             with suppress(ConfigurationError):  # drkit's own keys have no passphrase
                 yield ensure_key(path, comment="").split()[1].encode()
-
-
-def _key_of(line: bytes) -> bytes:
-    """Return the key in a line as drkit writes it: ``restrict,command="…" TYPE KEY drkit-NAME``. Else the line."""
-    *_, key, comment = [b"", b"", *line.split()]
-    is_drkits = line.startswith(b"restrict,command=") and comment.startswith(b"drkit-")
-    return key if is_drkits else line

@@ -295,6 +295,12 @@ describe() {
     [ "$history" ] || sql -e "SELECT CONCAT('warning the history of ', $table_name, ' cannot be dumped\n', $incomplete)
         FROM information_schema.tables WHERE table_type = 'SYSTEM VERSIONED'"
 
+    # --single-transaction covers only the engines that have transactions.
+    sql -e "SELECT CONCAT('warning tables without transactions are not dumped at the same moment as the others, such as ',
+            MIN(CONCAT(table_schema, '.', table_name, ' (', engine, ')')), '; to change that: ALTER TABLE NAME ENGINE = InnoDB')
+        FROM information_schema.tables JOIN information_schema.engines USING (engine)
+        WHERE transactions = 'NO' AND table_type = 'BASE TABLE' AND $is_user_table HAVING COUNT(*)"
+
     warn_about_values 'rounds' 'to six digits: change FLOAT to DOUBLE' \
         "data_type = 'float' AND numeric_scale IS NULL" 'n <> CAST(CONCAT(n) AS FLOAT)'
     warn_about_values 'loses the values of' 'that have emoji: change ENUM or SET to VARCHAR' \

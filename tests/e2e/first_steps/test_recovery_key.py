@@ -391,6 +391,30 @@ def test_stale_lock_of_the_published_configuration_is_removed(site: Site, key: P
 
 
 @pytest.mark.hours
+def test_init_follows_a_vault_that_has_moved_but_not_a_typo(site: Site, small_database: str, tmp_path: Path) -> None:
+    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
+    with run_storage_box(tmp_path) as box:
+        shutil.copy(box.known_hosts, site.path / "known_hosts")
+        site.wrapper = ("ssh-agent", "sh", "-ec", f'ssh-add -q {box.full_key}; exec "$@"', "sh")
+        account = f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}"
+        init = ("init", "--config=drkit.yaml", "--upload-keys")
+
+        site.config.unlink(missing_ok=True)
+        site.run(*init, "--database=shop", f"--vault={account}/./old")
+        (box.storage / "old").rename(box.storage / "new")
+
+        update_config(site.config, {("vaults", "databases", "url"): f"{account}/./nwe/databases"})
+        assert "there are no backups at" in site.run(*init, expect=10).err
+        site.run("backup", expect=10)
+        assert not (box.storage / "nwe").exists()
+
+        update_config(site.config, {("vaults", "databases", "url"): f"{account}/./new/databases"})
+        site.run(*init)
+        site.run("backup")
+        assert len(site.run("backups", "--json").json()["points"]) == 2
+
+
+@pytest.mark.hours
 def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_database: str, tmp_path: Path) -> None:
     site.environment["DATABASE_URL"] = site.postgres.address(small_database)
     with run_storage_box(tmp_path) as box:

@@ -209,11 +209,13 @@ def test_mariadb_with_its_own_settings_is_dumped_and_verified(pod: CommandPod, t
     with sql_server(pod, "mariadb", tmp_path / "data", "--lower-case-table-names=1", "--event-scheduler=DISABLED"):
         script = """CREATE DATABASE app; USE app; CREATE TABLE Orders (n FLOAT UNSIGNED) SELECT 1234567 n;
             CREATE TRIGGER kept BEFORE UPDATE ON Orders FOR EACH ROW SET NEW.n = OLD.n;
+            CREATE TABLE hits (n INT) ENGINE = MyISAM;
             ALTER TABLE mysql.proc DROP aggregate"""
         run_sql(pod, "mariadb", script)
         entry = pod.back_up(preset="mariadb")
-    routines, rounded = entry.details["gaps"].values()
+    routines, later, rounded = entry.details["gaps"].values()
     assert "mariadb-upgrade has not run" in routines
+    assert "not dumped at the same moment as the others, such as app.hits (MyISAM)" in later
     assert "rounds `app`.`orders`.`n`" in rounded
     assert pod.verify(entry) == ContentReport()
 

@@ -64,6 +64,8 @@ spec:
           env:
             - {name: TITLE, valueFrom: {configMapKeyRef: {name: settings, key: title}}}
             - {name: DATABASE_URI, valueFrom: {secretKeyRef: {name: database, key: uri}}}
+            # Each request connects anew. With TLS, this and PgBouncer took half as much processor time again.
+            - {name: PGSSLMODE, value: disable}
           ports:
             - {name: http, containerPort: 8080}
           # Readiness does not depend on the database. Otherwise one database failure would remove all pods.

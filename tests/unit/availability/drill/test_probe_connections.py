@@ -78,6 +78,8 @@ def test_probe_address_overrides_ingress_address_which_overrides_dns() -> None:
     assert connection_for(secure, cluster_access(ingress="10.0.0.4")).connect == ProbeAddress("10.0.0.4", 443)
     with_address = probe("http", url="https://docfast.example/", address="[2001:db8::1]:8443")
     assert connection_for(with_address, cluster_access(ingress="10.0.0.4")).connect == ProbeAddress("2001:db8::1", 8443)
+    on_node = probe("http", url="http://10.0.0.2:8080/")
+    assert connection_for(on_node, cluster_access(ingress="10.0.0.4")).connect is None
 
 
 def test_internal_services_share_tunnels_through_unaffected_node() -> None:
