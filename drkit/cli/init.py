@@ -14,7 +14,7 @@ from drkit.common.errors import SourceFailed, UsageError
 
 _CONFIG_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
 _DATABASE_HELP = "A PostgreSQL database to back up, or to add. The connection string is read from $DATABASE_URL."
-_SPARE_HELP = "An existing machine for a rebuild outside Hetzner. Repeat it for each node, k3s servers first."
+_SPARE_HELP = "An existing machine for a rebuild or repair outside Hetzner. Repeat it for each node, k3s servers first."
 _KUBERNETES_HELP = "Run the jobs inside the cluster: create the Secrets and values.yaml for the Helm chart."
 _BUDGET_HELP = "Schedule rehearsals for up to this much a month. 0 declines."
 _KUBECONFIG_HELP = "Its current context is copied. Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."

@@ -338,17 +338,21 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
 def _spare_settings(config: Config, nodes: Sequence[NodeView], addresses: Sequence[str]) -> Changes:
     """Return a target of existing machines.
 
-    A node's own address replaces that node. The others replace the k3s servers first, and then the agents.
+    A node's own address replaces that node. The others replace the k3s servers first, and then the agents. But if
+    there are too few for all nodes, those that are not ready come first.
     """
     if NEW_CLUSTER in config.targets and config.targets[NEW_CLUSTER].creates_machines:
         raise UsageError(f"--spare: the target {NEW_CLUSTER} creates its own machines", "omit --spare")
 
-    servers_first = sorted(nodes, key=lambda node: not node.is_server)
     if len(addresses) > len(nodes):
         raise UsageError(f"--spare: expected at most one address for each of {', '.join(node.name for node in nodes)}")
 
+    in_order = sorted(nodes, key=lambda node: not node.is_server)
+    if len(addresses) < len(nodes):
+        in_order.sort(key=lambda node: node.ready)
+
     own = {node.name: address for node in nodes for address in addresses if address in node.ips}
-    other_nodes = [node.name for node in servers_first if node.name not in own]
+    other_nodes = [node.name for node in in_order if node.name not in own]
     other_addresses = [address for address in addresses if address not in own.values()]
     address_of = own | dict(zip(other_nodes, other_addresses, strict=False))
 

@@ -15,7 +15,7 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import Items, LabelSelector, ObjectView, View, api_resource, at
 from drkit.common.values import Timestamp
 
-_REQUIRED_AFFINITY = "requiredDuringSchedulingIgnoredDuringExecution"
+REQUIRED_AFFINITY = "requiredDuringSchedulingIgnoredDuringExecution"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
 CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
 _MASTER_LABEL = "node-role.kubernetes.io/master"
@@ -184,7 +184,7 @@ def selects_node(pod_spec: Object, node: NodeView) -> bool:
     has_name = fields.text(pod_spec, "nodeName") in {"", node.name}
     has_labels = fields.strings(pod_spec, "nodeSelector").items() <= node.labels.items()
 
-    terms = fields.items(pod_spec, "affinity", "nodeAffinity", _REQUIRED_AFFINITY, "nodeSelectorTerms")
+    terms = fields.items(pod_spec, "affinity", "nodeAffinity", REQUIRED_AFFINITY, "nodeSelectorTerms")
     has_affinity = not terms or any(_matches_term(term, node) for term in terms)
 
     return has_name and has_labels and has_affinity

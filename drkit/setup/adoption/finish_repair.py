@@ -3,7 +3,7 @@
 Each part can be repeated. The gate in the cluster says which data is still missing, so no data is loaded twice.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -40,7 +40,7 @@ from drkit.restore.undo.run import undo
 from drkit.setup.adoption.adopt_cluster import protect_again
 from drkit.setup.adoption.switch_config import adoption_directory, as_setting, install_key_on_spares
 from drkit.steps.plan_contents import Role
-from drkit.steps.repair import REPAIR_JOURNALS
+from drkit.steps.repair import REPAIR_JOURNALS, LostSource
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreHistory, open_journal
 from drkit.steps.restore_summaries import RestoreSummary
@@ -207,7 +207,7 @@ def _load_lost_data(
     awaited = {data.source for data in gate.awaits} if gate else set()
     selectors = tuple(dict.fromkeys(item.selector for item in lost if item.source in awaited))
     if not selectors:
-        return _finish_checks(site, history.restore_id, reporter)
+        return _finish_checks(site, history.restore_id, lost, reporter)
 
     # The user has approved this with the repair. Whatever the undo overwrites, it saves.
     undo_request = RestoreRequest(
@@ -219,10 +219,14 @@ def _load_lost_data(
     return undo(site, undo_request, approve=lambda _: None, reporter=reporter).report
 
 
-def _finish_checks(site: Site, repair_id: str, reporter: Reporter) -> RestoreReport | None:
-    """Continue the repair's undo, if it was interrupted after its loads. Ids sort by time."""
+def _finish_checks(site: Site, repair_id: str, lost: Sequence[LostSource], reporter: Reporter) -> RestoreReport | None:
+    """Continue the repair's own undo, if it was interrupted after its loads. Ids sort by time."""
     interrupted = find_resumable(read_previous(site.config, LIVE_TARGET))
     if interrupted is None or interrupted.restore_id < repair_id:
+        return None
+
+    is_for_lost_data = any(item.selector in interrupted.plan.request.only for item in lost)
+    if not is_for_lost_data:
         return None
 
     return resume(site, RestoreRequest(target=LIVE_TARGET), lambda _: None, reporter)

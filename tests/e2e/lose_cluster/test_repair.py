@@ -179,14 +179,14 @@ def test_data_is_not_moved_to_nodes_on_which_its_workload_cannot_run(owner: Site
     refusal = owner.run("restore", "--confirm=k3s", expect=16).err
     assert "shop/Deployment/web cannot run on the other nodes" in refusal
 
-    reinstalled = network.boot("reinstalled", worker.address)
-    owner.run("init", f"--spare={reinstalled.address}", "--config-only")
-    kill_at(owner, "applications", "--node=worker")
+    spare = network.boot("spare")
+    owner.run("init", f"--spare={spare.address}", "--config-only")
+    kill_at(owner, "applications", "--old-is-dead")
     result = repair(owner)
 
     assert result["data"], "the interrupted check of the applications was left out"
     assert server.objects("nodes")["worker"]["metadata"]["labels"]["disk"] == "big"
-    assert reinstalled.run(READ_ORDERS) == ORDERS
+    assert spare.run(READ_ORDERS) == ORDERS
 
 
 @pytest.mark.hours

@@ -6,10 +6,8 @@ from collections.abc import Iterable
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeTaint, NodeView, selects_node
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, REQUIRED_AFFINITY, NodeTaint, NodeView, selects_node
 from drkit.cluster.views.pods import PodView
-
-_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def eligible_nodes(pod_spec: Object, nodes: Iterable[NodeView]) -> list[NodeView]:
@@ -35,7 +33,7 @@ def _matches_taint(toleration: Object, taint: NodeTaint) -> bool:
 
 def anti_affinity_terms(pod_spec: Object) -> list[Object]:
     """Return the required terms that keep a pod off the nodes of certain other pods."""
-    terms = fields.items(pod_spec, "affinity", "podAntiAffinity", _REQUIRED)
+    terms = fields.items(pod_spec, "affinity", "podAntiAffinity", REQUIRED_AFFINITY)
     return [term for term in terms if fields.text(term, "topologyKey") == HOSTNAME_LABEL]
 
 
