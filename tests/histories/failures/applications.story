@@ -37,7 +37,7 @@ app7: undo what=other-volume
 app1 app2 app3 app4 app6: undo what=namespace-and-volume
 app5: undo-file file=app.db then=kill-when-saved
 
-app8: delete what=claims
-app8: undo what=database
 app8: erase what=rows
 app8: undo what=database vault=full
+app8: delete what=claims
+app8: undo what=database
