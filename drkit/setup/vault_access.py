@@ -77,7 +77,7 @@ class KeyUploads:
                 location, _, _name = urls[0].rpartition("/")
                 raise NoRepository(
                     f"there are no backups at {location}",
-                    f"correct the url of each vault; or, to begin anew there, add: --vault {location}",
+                    f"correct the url of each vault; or, for new backups there, add: --vault {location}",
                 )
 
     def upload(self) -> None:
