@@ -171,12 +171,18 @@ def _combine(
 
 
 def find_stranded(api: KubeApi, lost: Sequence[ExaminedNode]) -> tuple[str, ...]:
-    """Return the workloads that select a lost node, and no other one."""
-    nodes = NodeView.read_all(api)
+    """Return the workloads that select a lost node, and no other one; none if they cannot be listed."""
+    try:
+        nodes = NodeView.read_all(api)
+        pods = list(ClusterPods(api).expected())
+    except SourceFailed as error:  # an operator's webhook may have been lost with the node
+        _log.info("cannot list the workloads: %s", error.message)
+        return ()
+
     lost_names = {node.name for node in lost}
     stranded = set()
 
-    for pod in ClusterPods(api).expected():
+    for pod in pods:
         workload = workload_of(pod)
         kind, _name = split_workload(workload)
         selected = {node.name for node in nodes if selects_node(fields.mapping(pod, "spec"), node)}

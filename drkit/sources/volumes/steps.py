@@ -273,7 +273,7 @@ class MergeFiles(_ClaimStep, OpeningStep):
 
     def describe_overwrite(self, context: RestoreContext, place: str) -> PlannedChange:
         effect = "added files are deleted" if context.plan.deletes_added else "added files stay"
-        if not self.paths and (excluded := self._exclusions(context)):
+        if not (self.paths or self.clear) and (excluded := self._exclusions(context)):
             effect += f"; what backups leave out stays ({', '.join(excluded)})"
         if self._server_paths(context):
             effect += "; all databases in it are replaced, and added ones are deleted"
