@@ -51,11 +51,10 @@ from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.executor import unrecorded_call
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.survey import FoundData
-from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
 
-_BLOCK_BYTES = 1024**2
 _NOT_SAVED = "cannot save the current state, so it was not changed"
 
 
@@ -247,9 +246,7 @@ class LiveData:
         Of a volume, the step reads back only the files that it replaces.
         """
         if entry.linked is None:
-            with open_checked(self._site.vaults[entry.vault], entry) as reader:
-                while reader.read(_BLOCK_BYTES):
-                    pass
+            stream_archive(self._site.vaults[entry.vault], entry, discard)
 
     def _discover(self, names: Collection[str]) -> list[Source]:
         """Return the sources as a backup finds them. One that it does not find fails."""
