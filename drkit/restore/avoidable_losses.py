@@ -68,7 +68,7 @@ def find_avoidable_losses(
         yield Finding(
             subject=name,
             message=f"{name} shrank{description} between {_time(loss.last_good)} and {_time(point.id)}, and {outcome}",
-            hint=_hint_before_loss(catalog, loss, anchor),
+            hint=_hint_before_loss(_older_than(point, catalog), loss, anchor),
         )
 
     if is_omitted:
@@ -165,10 +165,16 @@ def _last_backup_of_new_cluster(catalog: Catalog, choice: SelectedSource) -> Poi
     return next((point for point in current if _can_restore(point, choice.source.name)), None)
 
 
-def _hint_before_loss(catalog: Catalog, loss: Shrinkage, anchor: str) -> str:
+def _older_than(point: Point, catalog: Catalog) -> Sequence[Point]:
+    """Return the points that were made before one. Their dates may be later, if a clock was wrong."""
+    position = [other.id for other in catalog.points].index(point.id)
+    return catalog.points[position + 1 :]
+
+
+def _hint_before_loss(older: Sequence[Point], loss: Shrinkage, anchor: str) -> str:
     """Return how to restore the newest backup from before the shrinkage; empty if there is none."""
-    for point in catalog.points:
-        if point.id <= loss.last_good and not point.recovered and _can_restore(point, loss.source):
+    for point in older:
+        if point.id <= loss.last_good and _can_restore(point, loss.source):
             return f"to restore its state of {_time(point.id)}, before that loss: {_take_option(anchor, point)}"
     return ""
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from drkit.restore.avoidable_losses import find_avoidable_losses
+from drkit.steps.request import RestoreRequest
 from drkit.vault.points import accepted_losses, signing
+from drkit.vault.points.selection import SelectedSource
 from tests.support.builders import signer
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import NAMESPACES, memory_api
@@ -164,6 +168,20 @@ def test_loss_is_reported_across_a_partial_backup(simulation: Simulation) -> Non
     simulation.backup(_objects({}, unreadable={"v1/secrets": "forbidden"}))
     (notice,) = simulation.backup(_objects({"core/secrets": 0})).shrinkage
     assert good in notice.message
+
+
+def test_hint_names_the_backup_before_the_loss_although_its_clock_was_ahead(simulation: Simulation) -> None:
+    today = simulation.clock.now()
+    simulation.clock.set(today + timedelta(days=365))
+    good = simulation.backup(rows(orders=900)).descriptor.id
+
+    simulation.clock.set(today)
+    simulation.backup(rows(orders=0))
+
+    catalog = simulation.read_catalog()
+    newest = SelectedSource(catalog.points[0].complete_sources[0], catalog.points[0])
+    (loss,) = find_avoidable_losses(catalog, RestoreRequest(), newest, anchor="database/shop", is_omitted=False)
+    assert loss.hint.endswith(f"--take database/shop={good}")
 
 
 def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: str) -> None:
