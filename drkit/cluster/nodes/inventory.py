@@ -384,11 +384,12 @@ def _belongs_to_machine(link: dict[str, Any]) -> bool:
 
 
 def _describe_interface(link: dict[str, Any]) -> RecordedInterface:
+    routable = [info for info in link.get("addr_info", []) if info.get("scope") != "link"]
     return {
         "name": link["ifname"],
         "mac": link.get("address", ""),
         "mtu": link.get("mtu", 0),
-        "addresses": sorted(f"{info['local']}/{info['prefixlen']}" for info in link.get("addr_info", [])),
+        "addresses": sorted(f"{info['local']}/{info['prefixlen']}" for info in routable),
     }
 
 

@@ -369,8 +369,7 @@ class FinishNodes(Step):
             move_floating_ips(call)
 
         for created in machines.created.values():
-            routable = {address for address in created.old_addresses if not address.startswith("fe80:")}
-            if gone := sorted(routable - {*created.node.addresses, created.server.address}):
+            if gone := sorted(set(created.old_addresses) - {*created.node.addresses, created.server.address}):
                 call.reissue("DNS records, if any", f"replace {', '.join(gone)} with {created.server.address}")
 
 

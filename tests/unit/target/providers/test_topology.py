@@ -214,9 +214,10 @@ def test_host_facts_are_parsed_without_pod_networking() -> None:
     listed = {"blockdevices": [{"name": name, "size": size, "type": "disk"} for name, size in sizes.items()]}
     assert inventory.parse_disks(listed) == [{"name": "sda", "size": 40961572864}]
 
+    addresses = [{"local": "10.0.0.2", "prefixlen": 32}, {"local": "fe80::1", "prefixlen": 64, "scope": "link"}]
     ip_output = [
         {"ifname": "lo", "link_type": "loopback"},
-        {"ifname": "enp7s0", "address": "86:00", "mtu": 1450, "addr_info": [{"local": "10.0.0.2", "prefixlen": 32}]},
+        {"ifname": "enp7s0", "address": "86:00", "mtu": 1450, "addr_info": addresses},
         {"ifname": "cni0", "linkinfo": {"info_kind": "bridge"}, "addr_info": []},
         {"ifname": "veth1", "linkinfo": {"info_kind": "veth"}, "addr_info": []},
     ]
