@@ -26,7 +26,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import groupby
 
-from drkit.backup.create_point import create_point
+from drkit.backup.create_point import BackupOutcome, create_point
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import (
@@ -222,17 +222,7 @@ class LiveData:
             causes = error.errors if isinstance(error, BackupFailed) else {}
             raise _refuse_unsaved(context, error.message, selectors, causes, error.hint) from error
 
-        sealed = [entry for entry in outcome.descriptor.sources if entry.stored and entry.vault not in outcome.unsealed]
-        errors = dict(outcome.errors)
-        entries = {}
-        for entry in sealed:
-            if entry.name not in entries and (entry.ok or entry.traits.usable_if_partial):
-                try:
-                    self._read_back(entry)
-                    entries[entry.name] = entry
-                except VerificationFailed as error:
-                    errors[entry.name] = error
-
+        entries, errors = self._read_back(outcome)
         if failed := [selector for selector in selectors if _source_of(selector) not in entries]:
             reason = f"the backup of {', '.join(sorted(names - entries.keys()))} failed"
             raise _refuse_unsaved(context, reason, failed, errors)
@@ -240,13 +230,29 @@ class LiveData:
         context.shared(SavedState).entries |= entries
         self._announce(context, outcome.descriptor.id, selectors)
 
-    def _read_back(self, entry: SourceEntry) -> None:
-        """Raise ``VerificationFailed`` if a new archive shares a damaged chunk with an older one.
+    def _read_back(self, outcome: BackupOutcome) -> tuple[dict[str, SourceEntry], dict[str, DrkitError]]:
+        """Return an intact archive of each source that has one, and the errors. Both are by the name of the source.
 
-        Of a volume, the step reads back only the files that it replaces.
+        A new archive may share a damaged chunk with an older one. Of a volume, the step reads back only the files that
+        it replaces.
         """
-        if entry.linked is None:
-            stream_archive(self._site.vaults[entry.vault], entry, discard)
+        intact: dict[str, SourceEntry] = {}
+        errors = dict(outcome.errors)
+
+        for entry in outcome.descriptor.sources:
+            is_sealed = entry.stored and entry.vault not in outcome.unsealed
+            is_usable = entry.ok or entry.traits.usable_if_partial
+            if entry.name in intact or not (is_sealed and is_usable):
+                continue
+
+            try:
+                if entry.linked is None:
+                    stream_archive(self._site.vaults[entry.vault], entry, discard)
+                intact[entry.name] = entry
+            except VerificationFailed as error:
+                errors[entry.name] = error
+
+        return intact, errors
 
     def _discover(self, names: Collection[str]) -> list[Source]:
         """Return the sources as a backup finds them. One that it does not find fails."""
