@@ -53,6 +53,11 @@ class Resource:
         return f"{self.group}/{self.version}" if self.group else self.version
 
     @property
+    def full_name(self) -> str:
+        """Such as ``deployments.apps`` or ``pods``. For a custom resource, it is the name of its definition."""
+        return f"{self.plural}.{self.group}" if self.group else self.plural
+
+    @property
     def path(self) -> str:
         """The path that lists the objects of all namespaces, such as ``/apis/apps/v1/deployments``."""
         root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"

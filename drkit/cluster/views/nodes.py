@@ -7,6 +7,7 @@ camel case. A missing or malformed field has its default.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import Literal
 
 from drkit.cluster import k3s
@@ -184,10 +185,26 @@ def selects_node(pod_spec: Object, node: NodeView) -> bool:
     has_name = fields.text(pod_spec, "nodeName") in {"", node.name}
     has_labels = fields.strings(pod_spec, "nodeSelector").items() <= node.labels.items()
 
-    terms = fields.items(pod_spec, "affinity", "nodeAffinity", REQUIRED_AFFINITY, "nodeSelectorTerms")
+    terms = required_node_terms(pod_spec)
     has_affinity = not terms or any(_matches_term(term, node) for term in terms)
 
     return has_name and has_labels and has_affinity
+
+
+def required_node_terms(pod_spec: Object) -> list[Object]:
+    """Return the terms of a pod's required node affinity. A node has to match one of them."""
+    return fields.items(pod_spec, "affinity", "nodeAffinity", REQUIRED_AFFINITY, "nodeSelectorTerms")
+
+
+def hostnames_in(terms: Iterable[Object]) -> list[str]:
+    """Return the hostname labels that the terms of a node affinity list."""
+    hostnames: list[str] = []
+    for term in terms:
+        for expression in fields.items(term, "matchExpressions"):
+            if expression.get("key") == HOSTNAME_LABEL and expression.get("operator") == "In":
+                hostnames += [str(value) for value in expression.get("values") or []]
+
+    return hostnames
 
 
 def _matches_term(term: Object, node: NodeView) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import Items, LabelSelector, ObjectView, Strings, View, api_resource, at
+from drkit.cluster.views.nodes import REQUIRED_AFFINITY
 from drkit.cluster.views.pods import PodView
 from drkit.common.values import Ref
 
@@ -130,9 +131,7 @@ class WorkloadView(ObjectView):
     volumes: Items[PodVolume] = at("spec.template.spec.volumes", default=())
     tolerations: Items[Toleration] = at("spec.template.spec.tolerations", default=())
     spread_constraints: Items[SpreadTerm] = at("spec.template.spec.topologySpreadConstraints", default=())
-    required_apart: Items[SpreadTerm] = at(
-        f"{_ANTI_AFFINITY}.requiredDuringSchedulingIgnoredDuringExecution", default=()
-    )
+    required_apart: Items[SpreadTerm] = at(f"{_ANTI_AFFINITY}.{REQUIRED_AFFINITY}", default=())
     preferred_apart: Items[SpreadTerm] = at(
         f"{_ANTI_AFFINITY}.preferredDuringSchedulingIgnoredDuringExecution", default=()
     )

@@ -13,7 +13,7 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, hostnames_in
 from drkit.cluster.views.postgres import CLUSTER_LABEL, ROLE_LABEL
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
@@ -189,13 +189,7 @@ def is_bound(claim: Object, volume: Object) -> bool:
 
 def affinity_hostnames(spec: Mapping[str, Any]) -> list[str]:
     """Return the hostname labels that the spec of a PersistentVolume is pinned to. ``node_names`` has their nodes."""
-    hostnames: list[str] = []
-    for term in fields.items(spec, "nodeAffinity", "required", "nodeSelectorTerms"):
-        for expression in term.get("matchExpressions") or []:
-            if expression.get("key") == HOSTNAME_LABEL and expression.get("operator") == "In":
-                hostnames += [str(value) for value in expression.get("values") or []]
-
-    return hostnames
+    return hostnames_in(fields.items(spec, "nodeAffinity", "required", "nodeSelectorTerms"))
 
 
 def node_names(nodes: Iterable[Object]) -> dict[str, str]:

@@ -114,7 +114,7 @@ def _relation_to(created: Sequence[TypedObject]) -> Callable[[Resource, Object],
     references = {selector for _kind, obj in created for selector in _references_of(obj)}
     pods = [pod for kind, obj in created if kind.kind in SERVER_KINDS for pod in expected_pods(obj)]
     uids = {fields.text(obj, "metadata", "uid") for _kind, obj in created}
-    needed_definitions = {_definition_of(kind) for kind, _obj in created}
+    needed_definitions = {kind.full_name for kind, _obj in created}
     created_definitions = {fields.name(obj) for kind, obj in created if kind.kind == _DEFINITION}
 
     def is_related(kind: Resource, obj: Object) -> bool:
@@ -122,15 +122,11 @@ def _relation_to(created: Sequence[TypedObject]) -> Callable[[Resource, Object],
         is_their_service = kind.kind == "Service" and any(selects(obj, pod) for pod in pods)
         is_their_definition = kind.kind == _DEFINITION and fields.name(obj) in needed_definitions
         is_owned = any(owner["uid"] in uids for owner in fields.items(obj, "metadata", "ownerReferences"))
-        is_defined = _definition_of(kind) in created_definitions
+        is_defined = kind.full_name in created_definitions
 
         return is_referenced or is_their_service or is_their_definition or is_owned or is_defined
 
     return is_related
-
-
-def _definition_of(kind: Resource) -> str:
-    return f"{kind.plural}.{kind.group}"
 
 
 def _references_of(obj: Object) -> set[str]:

@@ -19,8 +19,8 @@ from urllib.parse import quote
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.views.nodes import HOSTNAME_LABEL
-from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, HostDirectory, affinity_hostnames
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, hostnames_in, required_node_terms
+from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, HostDirectory
 from drkit.cluster.workloads.cluster_pods import is_expected
 from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.values import Ref
@@ -255,8 +255,7 @@ def _is_pinned(mount: Mount) -> bool:
     if mount.workload_kind == "DaemonSet" or not is_expected(mount.pod):
         return True
 
-    required = fields.mapping(spec, "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
-    has_one_hostname = len(affinity_hostnames({"nodeAffinity": {"required": required}})) == 1
+    has_one_hostname = len(hostnames_in(required_node_terms(spec))) == 1
     return bool(mount.node) or HOSTNAME_LABEL in fields.mapping(spec, "nodeSelector") or has_one_hostname
 
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, is_drkit_object
-from drkit.cluster.views.nodes import HOSTNAME_LABEL
-from drkit.cluster.workloads.claims import affinity_hostnames
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, hostnames_in, required_node_terms
 from drkit.cluster.workloads.cluster_pods import ClusterPods, split_workload, workload_of
 from drkit.common.text_format import join_truncated
 from drkit.steps.plan_draft import PlanDraft
@@ -53,5 +52,4 @@ def _accepted_nodes(spec: Object) -> list[str]:
     if name := fields.text(spec, "nodeName") or fields.text(spec, "nodeSelector", HOSTNAME_LABEL):
         return [name]
 
-    required = fields.mapping(spec, "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
-    return affinity_hostnames({"nodeAffinity": {"required": required}})
+    return hostnames_in(required_node_terms(spec))

@@ -226,15 +226,14 @@ class ManifestExport:
         if "." not in kind.group:  # the API group of a custom resource always contains a dot
             return self._read_kind(kind, spool)
 
-        definition_name = f"{kind.plural}.{kind.group}"
         version = kind.version
         for future in definitions:
             listing = future.result()
             if isinstance(listing, KindListing):
-                version = listing.storage_versions.get(definition_name, version)
+                version = listing.storage_versions.get(kind.full_name, version)
 
         if version != kind.version:
-            _log.info("exporting %s as %s, not %s: that is its storage version", definition_name, version, kind.version)
+            _log.info("exporting %s as %s, not %s: that is its storage version", kind.full_name, version, kind.version)
         return self._read_kind(replace(kind, version=version), spool)
 
     def _read_kind(self, kind: Resource, spool: Spool) -> KindListing | _FailedKind:

@@ -85,7 +85,7 @@ def list_export(entry: SourceEntry, vault: Vault) -> dict[str, ItemState]:
         for kind, obj in restorable_objects(objects):
             # If two API groups have a kind Cluster, for example, the selector says clusters.postgresql.cnpg.io.
             is_ambiguous = "." in kind.group and groups_per_kind[kind.kind] > 1
-            kind_name = f"{kind.plural}.{kind.group}" if is_ambiguous else kind.kind
+            kind_name = kind.full_name if is_ambiguous else kind.kind
             selector = ObjectSelector(fields.namespace(obj) or NO_NAMESPACE, kind_name, fields.name(obj))
             items[str(selector)] = ItemState("", object_digest(obj))  # an object has no summary for the user
 

@@ -34,7 +34,7 @@ from drkit.availability.audit.rules.postgres_availability import is_operator
 from drkit.availability.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.cluster.views.base import LabelSelector
-from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, REQUIRED_AFFINITY
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView
 from drkit.cluster.views.workloads import DaemonSetView, WorkloadView
@@ -48,7 +48,6 @@ _STATEFUL_ADVICE: Final = (
     "or serve from an empty volume"
 )
 _TAINT: Final = "node-role.kubernetes.io/control-plane=true:NoSchedule"
-_REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _TOPOLOGIES: Final = frozenset({HOSTNAME_LABEL, "topology.kubernetes.io/zone"})
 
 _Role = Literal["dns", "operator", "ingress", "application"]
@@ -262,10 +261,10 @@ def _pooler_template(pooler: PoolerView) -> dict[str, Any]:
     """
     pod_spec = pooler.raw_pod_spec
     new_term = {"topologyKey": HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: pooler.name}}}
-    existing_terms = fields.items(pod_spec, "affinity", "podAntiAffinity", _REQUIRED)
+    existing_terms = fields.items(pod_spec, "affinity", "podAntiAffinity", REQUIRED_AFFINITY)
     other_terms = [term for term in existing_terms if term != new_term]
 
-    affinity = {"podAntiAffinity": {_REQUIRED: [*other_terms, new_term]}}
+    affinity = {"podAntiAffinity": {REQUIRED_AFFINITY: [*other_terms, new_term]}}
     return {"spec": {"containers": fields.items(pod_spec, "containers"), "affinity": affinity}}
 
 
@@ -317,7 +316,7 @@ def agent_only_affinity(pod_spec: dict[str, Any]) -> dict[str, Any]:
 
     Every node selector term must exclude them, because a node only has to match one term.
     """
-    required = fields.mapping(pod_spec, "affinity", "nodeAffinity", _REQUIRED)
+    required = fields.mapping(pod_spec, "affinity", "nodeAffinity", REQUIRED_AFFINITY)
     terms = fields.items(required, "nodeSelectorTerms") or [{}]
     not_a_server = {"key": "node-role.kubernetes.io/control-plane", "operator": "DoesNotExist"}
 
@@ -326,7 +325,7 @@ def agent_only_affinity(pod_spec: dict[str, Any]) -> dict[str, Any]:
         expressions = [*fields.items(term, "matchExpressions"), not_a_server]
         extended_terms.append({**fields.mapping(term), "matchExpressions": expressions})
 
-    return {_REQUIRED: {"nodeSelectorTerms": extended_terms}}
+    return {REQUIRED_AFFINITY: {"nodeSelectorTerms": extended_terms}}
 
 
 PLACEMENT_RULES: Final = (

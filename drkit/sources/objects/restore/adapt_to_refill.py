@@ -9,7 +9,7 @@ from drkit.cluster.gitops.reconcilers import TRACKING_ID
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
 from drkit.cluster.kube.resources import STORAGE_CLASSES, TypedObject
-from drkit.cluster.views.nodes import HOSTNAME_LABEL
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, required_node_terms
 from drkit.cluster.workloads.claims import VOLUMES
 from drkit.cluster.workloads.pod_specs import pod_spec
 from drkit.sources.objects.restore.selection import object_selector
@@ -81,8 +81,7 @@ def _move_pods(pod: Object, successors: Mapping[str, str]) -> None:
         if fields.text(parent, key) in successors:
             parent[key] = successors[parent[key]]
 
-    required = fields.mapping(pod, "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
-    for term in fields.items(required, "nodeSelectorTerms"):
+    for term in required_node_terms(pod):
         for expression in fields.items(term, "matchExpressions"):
             if fields.text(expression, "key") == HOSTNAME_LABEL and expression.get("operator") == "In":
                 expression["values"] = [successors.get(node, node) for node in expression["values"]]

@@ -335,8 +335,7 @@ class ObjectSelector:
 
 def object_selector(kind: Resource, namespace: str, name: str) -> str:
     """Return the ``--only`` argument that selects one object. The namespace of a cluster-scoped one is empty."""
-    full_kind = f"{kind.plural}.{kind.group}".rstrip(".")
-    return str(ObjectSelector(namespace or NO_NAMESPACE, full_kind, name))
+    return str(ObjectSelector(namespace or NO_NAMESPACE, kind.full_name, name))
 
 
 def parse_selector(text: str) -> ObjectSelector:
@@ -398,8 +397,7 @@ def _check_matches(selector: ObjectSelector, kinds: set[Resource], suggestions: 
         raise NoSuchPoint(f"the backup has no {selector}", hint)
 
     if selector.kind and len(kinds) > 1:
-        full_names = [f"{kind.plural}.{kind.group}" if kind.group else kind.plural for kind in kinds]
-        choices = ", ".join(sorted(full_names))
+        choices = ", ".join(sorted(kind.full_name for kind in kinds))
         raise UsageError(f"--only {selector}: {selector.kind} may be any of {choices}", "use one of these full names")
 
 

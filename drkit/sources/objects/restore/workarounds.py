@@ -83,7 +83,7 @@ def find_restriction(api: KubeApi, refused: ObjectEntry, reason: str) -> Restric
     Unless the API server's ``reason`` names Pod Security, that is the kind's CRD. The caller checks that it exists.
     """
     if "violates PodSecurity" not in reason:
-        return Restriction("CustomResourceDefinition", f"{refused.kind.plural}.{refused.kind.group}")
+        return Restriction("CustomResourceDefinition", refused.kind.full_name)
 
     # A controller would use the exemption to start pods that the old cluster never admitted.
     if _has_pod_controllers(api, refused.namespace):
