@@ -10,6 +10,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 
 from drkit.cluster.kube import fields
@@ -88,24 +89,30 @@ class _DumpPasswordStep(PasswordStep):
 
     def _describe_newer_secrets(self, context: RestoreContext) -> Iterator[str]:
         """Yield a warning for each Secret with a password that has changed since the dump, and is not restored."""
-        if not self._preset(context).stores_passwords:
+        dumped = context.sources[self.source].started
+        if dumped is None or not self._preset(context).stores_passwords:
             return
 
-        dumped = context.sources[self.source].started
-        restored = restored_secrets(context)
+        secrets = {Ref(self.workload.namespace, origin.secret) for origin in self._find_origins(context).values()}
 
-        for name in sorted({origin.secret for origin in self._find_origins(context).values()}):
-            secret = Ref(self.workload.namespace, name)
-            writers = fields.items(_live_secret(context, secret), "metadata", "managedFields")
-            times = [parse_timestamp(writer["time"]) for writer in writers if writer.get("time")]
+        for secret in sorted(secrets.difference(restored_secrets(context))):
+            live = _live_secret(context, secret)
+            writers = fields.items(live, "metadata", "managedFields")
+            if not any(_is_after(writer.get("time"), dumped) for writer in writers):
+                continue
 
-            is_newer = dumped is not None and any(time > dumped for time in times)
-            if is_newer and secret not in restored:
-                yield (
-                    f"Secret {secret} has changed since the dump of {self.workload}, whose load may bring earlier"
-                    " passwords back; if the application cannot log in, undo both in one command, with"
-                    f" {secret.namespace}/secret/{name} as a further name"
-                )
+            way_on = f"undo both in one command, with {secret.namespace}/secret/{secret.name} as a further name"
+            if _is_after(fields.text(live, "metadata", "creationTimestamp"), dumped):  # the backup may not have it
+                way_on = "give its accounts the passwords in that Secret"
+
+            yield (
+                f"Secret {secret} has changed since the dump of {self.workload}, whose load may bring earlier"
+                f" passwords back; if the application cannot log in, {way_on}"
+            )
+
+
+def _is_after(timestamp: str | None, moment: datetime) -> bool:
+    return parse_timestamp(timestamp) > moment if timestamp else False
 
 
 def _live_secret(context: RestoreContext, secret: Ref) -> Object | None:

@@ -315,6 +315,11 @@ def test_mongodb_goes_back_with_its_users(
         run("admin", updateUser="admin", pwd="rotated")
         set_secret(cluster, "db", password="rotated", url="mongodb://app:second-app@db/shop")
         pod.env["MONGO_INITDB_ROOT_PASSWORD"] = "rotated"
+        assert "undo both in one command" in str(undo("--plan")["warnings"])
+
+        cluster.kubectl("delete", "secret", "db")
+        set_secret(cluster, "db", password="rotated", url="mongodb://app:second-app@db/shop")
+        assert "give its accounts the passwords in that Secret" in str(undo("--plan")["warnings"])
 
         result = undo("default/secret/db")
         assert result["warnings"] == []
