@@ -50,20 +50,18 @@ PYTEST = $(PYTHON_ENV)/python -m pytest $(PYTEST_ARGS)
 test: setup ## lint, run the quick tests, and lose and restore a cluster if Docker can run
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
 	@if tools/engine; then \
-		$(MAKE) stages STAGES=quick CHECKS=lint WORKERS=1; \
+		$(MAKE) stages-labs-and-quick STAGES=quick CHECKS=lint; \
 	else \
 		echo 'NOT TESTED, because Docker cannot run here:' >&2; \
 		$(PYTHON_ENV)/python -m pytest --collect-only --quiet --stage=quick -m docker | grep :: >&2; \
-		$(MAKE) stages STAGES=quick CHECKS=lint WORKERS=1 DOCKER_OPTION=--no-docker; \
+		$(MAKE) stages-labs-and-quick STAGES=quick CHECKS=lint DOCKER_OPTION=--no-docker; \
 	fi
 
 # The one lab of the quick stage is left out: the slow ones lose and restore a cluster twice.
-# The other slow tests come after the labs. Beside them, they would starve, and the labs would take twice as long.
 test-ci: setup ## lint, and run the quick and the slow tests
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) --jobs=2 stages-labs stages-processes STAGES=quick LAB_STAGES=slow CHECKS='lint docs' WORKERS=1
-	@$(MAKE) stages-processes stages-alone STAGES=slow
+	@$(MAKE) stages-labs-and-quick stages-processes stages-alone STAGES=slow CHECKS='lint docs'
 
 # By default, a run is named after the contents of the checkout, so that a change starts a new one.
 RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
@@ -71,39 +69,40 @@ RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 c
 test-all: setup ## run every test of the product; continues after an interruption, and with RUN=NAME also after a change
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) --keep-going stages STAGES='quick slow hours' CHECKS='lint docs' \
-		PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
+	@$(MAKE) --keep-going stages-labs-and-quick stages-processes stages-alone \
+		STAGES='quick slow hours' CHECKS='lint docs' PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
 	@$(PYTHON_ENV)/python -m tests.support.durations build/passed/$(RUN)
 	@rm build/passed/$(RUN)
 
 test-release: setup ## run the matrices of systems and versions, the full year, and the lab's own tests
 	@tools/engine
-	@$(MAKE) --keep-going stages STAGES=release PYTEST_ARGS='--no-skips $(PYTEST_ARGS)'
+	@$(MAKE) --keep-going stages-labs stages-processes stages-alone STAGES=release PYTEST_ARGS='--no-skips $(PYTEST_ARGS)'
 	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
 
-# A lab mostly waits, and the other tests use the processors meanwhile.
-.PHONY: stages stages-labs stages-processes stages-alone
-stages:
-	@$(MAKE) --jobs=2 stages-labs stages-processes
-	@$(if $(filter-out quick,$(STAGES)),$(MAKE) stages-alone)
+.PHONY: stages-labs-and-quick stages-labs stages-quick stages-processes stages-alone
 
-stages-alone:
-	@$(PYTEST) $(STAGES:%=--stage=%) -m alone --junit-xml=build/alone.xml
-
-LAB_STAGES = $(STAGES)
+# A lab mostly waits. But only the quick tests fit beside it: slower ones would starve, and run into their time limits.
+stages-labs-and-quick:
+	@$(MAKE) --jobs=2 stages-labs stages-quick
 
 # One test at a time, because a second lab would starve the first.
 stages-labs:
-	@$(PYTEST) $(LAB_STAGES:%=--stage=%) -m docker --junit-xml=build/labs.xml $(DOCKER_OPTION)
+	@$(PYTEST) $(STAGES:%=--stage=%) -m docker --junit-xml=build/labs.xml $(DOCKER_OPTION)
+
+stages-quick:
+	@tools/in-background $(MAKE) $(CHECKS)
+	@tools/in-background $(MAKE) stages-processes STAGES=quick WORKERS=1
 
 # More processes than cores, because many tests wait for servers.
 WORKERS = 3
 
 # A crashed worker ends the run: xdist can wait forever after it has replaced one.
 stages-processes:
-	@$(if $(CHECKS),tools/in-background $(MAKE) $(CHECKS))
-	@tools/in-background tools/tmp-in-memory $(PYTEST) $(STAGES:%=--stage=%) -m 'not (docker or alone)' \
+	@tools/tmp-in-memory $(PYTEST) $(STAGES:%=--stage=%) -m 'not (docker or alone)' \
 		--junit-xml=build/processes-$(lastword $(STAGES)).xml --numprocesses=$(WORKERS) --dist=loadfile --max-worker-restart=0
+
+stages-alone:
+	@$(PYTEST) $(STAGES:%=--stage=%) -m alone --junit-xml=build/alone.xml
 
 .PHONY: fuzz replay
 MINUTES ?= 30
