@@ -119,20 +119,20 @@ def replace_control_plane(world: World, machine: AdminMachine) -> None:
 
 def give_up_move(world: World, machine: AdminMachine) -> None:
     """Kill a move once it has powered off the old machines, and go back to those."""
-    old_names = {server.name for server in world.servers()}
+    old_names = {server.id: server.name for server in world.servers()}
     world.write("before the move that is given up")
 
     def is_shut_down() -> bool:
         output = machine.read("~/move.log").decode()
         assert "error: " not in output, output
-        return all(server.status == "off" for server in world.servers() if server.name in old_names)
+        return all(server.status == "off" for server in world.servers() if server.id in old_names)  # they are renamed
 
     machine.type("trap '' HUP; setsid drkit restore --to new-cluster --confirm k3s >move.log 2>&1 & echo $! >move.pid")
     until(is_shut_down, _SECONDS, 0.5)
     machine.type("kill -KILL $(cat move.pid)")
 
     assert "the old cluster serves again" in machine.type("drkit restore teardown --to new-cluster", [CONFIRM])
-    assert {server.name for server in world.servers()} == old_names
+    assert {server.id: server.name for server in world.servers()} == old_names
     await_instances(world, 2)
     world.assert_nothing_is_lost()
 
