@@ -33,6 +33,7 @@ from drkit.sources.objects.source import ManifestsSource
 from drkit.sources.postgres.stored_dump import read_globals
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestoreContext, StepCall
+from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_findings import PlanCode
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import CreatedMachine, NewNode
@@ -45,7 +46,7 @@ from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from tests.support import builders
 from tests.support.kube.api_server import memory_api
-from tests.support.restore.step_runner import MACHINE, FakeStep, make_backups, make_plan, run_plan
+from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan
 from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.several_vaults import BOTH, Source, Vaults
@@ -55,6 +56,7 @@ pytestmark = pytest.mark.hours
 
 
 NODE = LocalNode("k3s-w1")
+MACHINE = PlannedMachine(name=NODE.name, role="server", old_node=NODE.name)
 VOLUME = "volumes/docfast/uploads"
 SERVER_FILES = "server-files/k3s-w1"
 SOURCES = ("datastore", "globals/shop", "manifests", SERVER_FILES, "topology", VOLUME)
@@ -162,7 +164,7 @@ class ReadNodeFiles(WriteNodeFiles):
 STEPS = (
     ReadNodeFiles(machine=MACHINE, source=SERVER_FILES),
     FakeStep(name="datastore", source="datastore"),
-    LoadVolume(claim=Ref("docfast", "uploads"), source=VOLUME, needs=("server s1",)),
+    LoadVolume(claim=Ref("docfast", "uploads"), source=VOLUME, needs=("server k3s-w1",)),
     FakeStep(name="roles", source="globals/shop", needs=("datastore", "load-volume docfast/uploads")),
 )
 
