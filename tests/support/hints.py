@@ -51,8 +51,9 @@ def follow_hint(typed: Sequence[str], output: str) -> list[str]:
     assert loose_options(hint) <= options_of(command), f"{typed[0]} does not have an option of this hint: {hint}"
 
     if correction := re.search(r"did you mean (.*)\?", hint):
-        words = shlex.split(correction[1])
-        return [*typed[: -len(words)], *words]
+        *options, name = shlex.split(correction[1])
+        volume, colon, _path = typed[-1].rpartition(":")
+        return [*typed[: -len(options) - 1], *options, f"{volume}{colon}{name}"]
     if suggestion := COMMAND.search(hint):
         return shlex.split(suggestion[0].removeprefix("drkit "))
 
