@@ -158,8 +158,8 @@ def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
 def test_names_of_find_work_in_other_commands(wiki: LiveWiki, tmp_path: Path) -> None:
     for pattern, content in {"a.png": "good", "wiki/ConfigMap/settings": "theme: light"}.items():
         (item,) = find_items(wiki.site, pattern, PlainReporter()).items
-        (directory,) = extract(wiki.site, here(item.name), tmp_path, PlainReporter()).files
-        (file,) = filter(Path.is_file, directory.rglob("*"))
+        (output,) = extract(wiki.site, here(item.name), tmp_path, PlainReporter()).files
+        (file,) = filter(Path.is_file, [output, *output.rglob("*")])
         assert content in file.read_text()
     assert find_items(wiki.site, "database/articles", PlainReporter()).items[0].name == "database/wiki/db/articles"
     assert "theme" in format_item(wiki.site, "latest", "wiki/configmap/settings", PlainReporter()).text
