@@ -228,7 +228,8 @@ class SourceKindSuite:
 
         report = resume(world.site, request.replace(allow_data_loss=True), print, PlainReporter())
         assert report.finished
-        assert [name in item.what for item in report.partial] == [True]
+        (given_up,) = report.partial
+        assert name.removeprefix("globals/") in given_up.what  # users know that kind as "roles"
 
     # Promise 2: verified means restored.
 

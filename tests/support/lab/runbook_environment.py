@@ -114,9 +114,9 @@ class RunbookLab:
         """Return the command blocks of a runbook with their placeholders filled in."""
         replacements = {
             TIME_PLACEHOLDER: self.last_good_time,
-            "drkit restore teardown": f"drkit restore teardown --confirm {self.lab['name']}",  # there is no terminal
-            "drkit undo": f"drkit undo --confirm {self.lab['name']}",
+            "drkit undo": f"drkit undo --confirm {self.lab['name']}",  # there is no terminal
             "drkit restore ": "drkit restore --no-protect ",  # all runbooks start from the same backups
+            "--no-protect teardown": f"teardown --confirm {self.lab['name']}",
             "~/.config": "$XDG_CONFIG_HOME",
         }
         blocks = _PAGES[page].blocks
