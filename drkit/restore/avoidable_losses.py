@@ -136,7 +136,7 @@ def _reported_shrinkage(
     Only the first point after a loss reports it, so points older than the chosen one count too. For an omitted source,
     the loss came after its last backup.
     """
-    position = [point.id for point in catalog.points].index(choice.point.id)
+    position = _position(choice.point, catalog)
     newer = catalog.points[:position]
     chosen_and_older = catalog.points[position:]
     points: Sequence[Point] = newer if is_omitted else chosen_and_older
@@ -167,8 +167,11 @@ def _last_backup_of_new_cluster(catalog: Catalog, choice: SelectedSource) -> Poi
 
 def _older_than(point: Point, catalog: Catalog) -> Sequence[Point]:
     """Return the points that were made before one. Their dates may be later, if a clock was wrong."""
-    position = [other.id for other in catalog.points].index(point.id)
-    return catalog.points[position + 1 :]
+    return catalog.points[_position(point, catalog) + 1 :]
+
+
+def _position(point: Point, catalog: Catalog) -> int:
+    return [other.id for other in catalog.points].index(point.id)
 
 
 def _hint_before_loss(older: Sequence[Point], loss: Shrinkage, anchor: str) -> str:

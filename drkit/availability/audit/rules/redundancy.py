@@ -34,7 +34,7 @@ from drkit.availability.audit.rules.postgres_availability import is_operator
 from drkit.availability.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.cluster.views.base import LabelSelector
-from drkit.cluster.views.nodes import HOSTNAME_LABEL, REQUIRED_AFFINITY
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, REQUIRED_AFFINITY, required_node_terms
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView
 from drkit.cluster.views.workloads import DaemonSetView, WorkloadView
@@ -316,8 +316,7 @@ def agent_only_affinity(pod_spec: dict[str, Any]) -> dict[str, Any]:
 
     Every node selector term must exclude them, because a node only has to match one term.
     """
-    required = fields.mapping(pod_spec, "affinity", "nodeAffinity", REQUIRED_AFFINITY)
-    terms = fields.items(required, "nodeSelectorTerms") or [{}]
+    terms = required_node_terms(pod_spec) or [{}]
     not_a_server = {"key": "node-role.kubernetes.io/control-plane", "operator": "DoesNotExist"}
 
     extended_terms = []
