@@ -131,7 +131,7 @@ def give_up_move(world: World, machine: AdminMachine) -> None:
     until(is_shut_down, _SECONDS, 0.5)
     machine.type("kill -KILL $(cat move.pid)")
 
-    assert "the old cluster serves again" in machine.type("drkit restore teardown --to new-cluster", [CONFIRM])
+    assert "the move has not finished" in machine.type("drkit restore teardown --to new-cluster", [CONFIRM])
     assert {server.id: server.name for server in world.servers()} == old_names
     await_instances(world, 2)
     world.assert_nothing_is_lost()
