@@ -15,6 +15,7 @@ from drkit_lab.cnpg.standin.next_actions import (
     ObservedInstances,
     ReconcileActions,
     build_status,
+    forced_successor,
     plan_actions,
 )
 from tests.support.kube.kubernetes_schemas import violations
@@ -76,6 +77,15 @@ def test_primary_pod_is_recreated_after_failover() -> None:
     assert next_actions(ObservedInstances({}, BOTH, "main-db-1", 2)).new_pods == (1, 2)
     succeeded = ObservedInstances({"main-db-2": pod("primary")}, BOTH, "main-db-2", 2)
     assert next_actions(succeeded) == ReconcileActions(new_pods=(1,))
+
+
+def test_replica_is_promoted_although_it_is_not_synchronous_yet() -> None:
+    state = ObservedInstances({"main-db-2": pod("replica")}, BOTH, "main-db-1", 2)
+    synchronous = cluster(postgresql={"synchronous": {"method": "any", "number": 1}})
+
+    assert forced_successor(synchronous, state, []) == "main-db-2"
+    assert forced_successor(synchronous, state, ["main-db-2"]) is None
+    assert forced_successor(cluster(), state, []) is None
 
 
 def test_pod_on_a_lost_node_is_relabeled_and_not_replaced() -> None:

@@ -74,10 +74,13 @@ def _primary_budget(spec: ClusterSpec) -> Object:
     }
 
 
-def build_switchover_request(spec: ClusterSpec, primary: str, candidate: str) -> Object:
-    """Return the ConfigMap that ``patronictl switchover`` writes. Patroni removes its annotations when it is done."""
+def build_promotion_request(spec: ClusterSpec, candidate: str, primary: str | None) -> Object:
+    """Return the ConfigMap that ``patronictl switchover`` writes, or ``patronictl failover`` if there is no primary.
+
+    Patroni removes its annotations when it is done.
+    """
     metadata = owned_metadata(spec, f"{spec.name}-failover", {POD_ROLE_LABEL: "instance"})
-    metadata["annotations"] = {"leader": primary, "member": candidate}
+    metadata["annotations"] = {"leader": primary or "", "member": candidate}
 
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}
 

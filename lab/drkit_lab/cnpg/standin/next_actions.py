@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -221,6 +221,19 @@ def _switchover_candidate(spec: ClusterSpec, state: ObservedInstances, outdated:
         return None
 
     return next((name for name in ready if name != primary and name not in cordoned), None)
+
+
+def forced_successor(spec: ClusterSpec, state: ObservedInstances, synchronous: Collection[str]) -> str | None:
+    """Return the replica to promote after a failure, or None if Patroni promotes one by itself.
+
+    CloudNativePG promotes any ready replica. With synchronous replication, Patroni promotes only one that the primary
+    has recorded as ``synchronous``, which it does some seconds after the replica has become ready.
+    """
+    ready = sorted(name for name, pod in state.pods.items() if is_ready(pod))
+    if not spec.synchronous or any(name in synchronous for name in ready):
+        return None
+
+    return next(iter(ready), None)
 
 
 def _new_roles(state: ObservedInstances) -> dict[str, str]:

@@ -127,7 +127,7 @@ class Reconciler:
         if is_failing_over:
             status |= {"targetPrimary": "pending", "phase": next_actions.FAILING_OVER}
         elif state.leader and plan.switch_to:
-            self._request_switchover(spec, state.leader, plan.switch_to)
+            self._request_promotion(spec, plan.switch_to, primary=state.leader)
             status |= {"targetPrimary": plan.switch_to, "phase": next_actions.SWITCHING_OVER}
 
         changes_primary = status["phase"] in {next_actions.FAILING_OVER, next_actions.SWITCHING_OVER}
@@ -161,6 +161,8 @@ class Reconciler:
 
         if remaining <= 0:
             log_line(f"{spec.name}: the Lease of {state.leader} has expired")
+            self._name_successor(spec, state)
+
             metadata = {
                 # With the version, the patch fails if the lock has been renewed or taken since it was read.
                 "resourceVersion": lock_config_map["metadata"]["resourceVersion"],
@@ -321,8 +323,16 @@ class Reconciler:
             labels = {INSTANCE_ROLE_LABEL: role, OLD_ROLE_LABEL: role}
             self._kube.patch(f"/api/v1/namespaces/{spec.namespace}/pods/{name}", {"metadata": {"labels": labels}})
 
-    def _request_switchover(self, spec: ClusterSpec, primary: str, candidate: str) -> None:
-        request = cluster_objects.build_switchover_request(spec, primary, candidate)
+    def _name_successor(self, spec: ClusterSpec, state: ObservedInstances) -> None:
+        record = self._kube.get(f"/api/v1/namespaces/{spec.namespace}/configmaps/{spec.name}-sync") or {}
+        standbys = record.get("metadata", {}).get("annotations", {}).get("sync_standby", "")
+
+        if successor := next_actions.forced_successor(spec, state, standbys.split(",")):
+            log_line(f"{spec.name}: promoting {successor}, which is not synchronous")
+            self._request_promotion(spec, successor, primary=None)
+
+    def _request_promotion(self, spec: ClusterSpec, candidate: str, primary: str | None) -> None:
+        request = cluster_objects.build_promotion_request(spec, candidate, primary)
         self._kube.apply(f"/api/v1/namespaces/{spec.namespace}/configmaps/{request['metadata']['name']}", request)
 
     def _log_if_changed(self, topic: str, text: str) -> None:
