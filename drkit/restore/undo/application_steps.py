@@ -17,6 +17,7 @@ from drkit.cluster.health_urls import check_any_address, resolve_url
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.cluster.kube.resources import PODS, SECRETS
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeView
 from drkit.cluster.workloads.account_permissions import GENERATES_SECRETS, accounts_with, service_account
 from drkit.cluster.workloads.cluster_pods import (
     WORKLOAD_KINDS,
@@ -32,6 +33,7 @@ from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.health_section import HealthUrl
 from drkit.restore.refill.inventory import is_generated_key
+from drkit.sources.k3s.pinned_workloads import find_pinned_workloads
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.readiness import unready_reason
 from drkit.sources.objects.restore.running_cluster import Difference, find_differences, find_final_differences
@@ -193,7 +195,15 @@ class CheckApplications(Step):
         cluster = ClusterPods(api)
         workloads = _affected_workloads(call.context, cluster)
 
-        unready = _wait_until_ready(api, workloads)
+        without_node = _find_without_node(api, cluster, workloads)
+        for workload, nodes in without_node.items():
+            call.partial(
+                describe_workload(workload),
+                reason=f"it can only run on {' or '.join(nodes)}, which the cluster no longer has",
+                retry=f"select another node with kubectl edit -n {workload.namespace} {workload.name.lower()}",
+            )
+
+        unready = _wait_until_ready(api, workloads - without_node.keys())
         for workload, reason in unready.items():
             call.partial(
                 describe_workload(workload),
@@ -202,7 +212,7 @@ class CheckApplications(Step):
             )
 
         has_traffic = not call.context.policies.fills_new_cluster
-        if has_traffic and not unready:
+        if has_traffic and not unready and not without_node:
             namespaces = {*call.context.plan.namespaces, *(workload.namespace for workload in workloads)}
             routes = read_routes(api)
             routed_hosts = {route.host for route in routes}
@@ -234,6 +244,20 @@ def _find_ready_in_backup(context: RestoreContext) -> Iterator[Ref]:
         has_readiness = entry.kind.group == "apps" and entry.kind.kind in _KINDS_WITH_READINESS
         if has_readiness and not unready_reason(objects.load_raw(entry)):
             yield Ref(entry.namespace, f"{entry.kind.kind}/{entry.name}")
+
+
+def _find_without_node(api: KubeApi, cluster: ClusterPods, workloads: Collection[Ref]) -> dict[Ref, list[str]]:
+    """Return the workloads that no wait can make ready, each with the missing nodes that it selects by name."""
+    pinned = find_pinned_workloads(cluster)
+    existing = {name for node in NodeView.read_all(api) for name in (node.name, node.labels.get(HOSTNAME_LABEL))}
+
+    without_node = {}
+    for workload in sorted(workloads):
+        nodes = pinned.get(str(workload))
+        if nodes and existing.isdisjoint(nodes) and _unready_reason(api, workload):
+            without_node[workload] = nodes
+
+    return without_node
 
 
 def _wait_until_ready(api: KubeApi, workloads: Collection[Ref]) -> dict[Ref, str]:

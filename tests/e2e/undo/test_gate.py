@@ -15,6 +15,7 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import skip_reason
+from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.findings import Severity
 from drkit.common.progress import PlainReporter
@@ -145,6 +146,23 @@ def test_application_that_does_not_start_is_no_success(wiki: LiveWiki, monkeypat
 
     assert report
     assert ([item.what for item in report.partial], report.verified) == (["Deployment wiki/web"], False)
+    wiki.wait_for_pods()
+
+
+def test_workload_whose_node_is_gone_is_named_without_a_wait(wiki: LiveWiki) -> None:
+    def select_node(selector: dict[str, str] | None) -> None:
+        wiki.api.patch(f"{DEPLOYMENTS}/web", {"spec": {"template": {"spec": {"nodeSelector": selector}}}})
+
+    select_node({HOSTNAME_LABEL: "gone"})
+    try:
+        report = undo(wiki, "wiki/pages", no_save=True).report
+    finally:
+        select_node(None)
+
+    assert report
+    (item,) = report.partial
+    assert item.what == "Deployment wiki/web"
+    assert item.reason == "it can only run on gone, which the cluster no longer has"
     wiki.wait_for_pods()
 
 

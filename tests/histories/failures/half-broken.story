@@ -18,4 +18,5 @@ owner: lose-worker
 
 app1: undo
 app2: undo
-app3: undo
+app3: scale
+app3: undo what=volume
