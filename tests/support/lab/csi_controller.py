@@ -18,7 +18,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import parse_remote_kubeconfig
-from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.kube.transport import DEFAULT_LIMITS, FAIL_FAST_LIMITS, RequestLimits
 from drkit.cluster.workloads import claims
 from drkit.common.errors import DrkitError
 from drkit.sources.volumes import claim_access
@@ -51,11 +51,11 @@ class CsiController:
         """Return the name of a server, to which a restore adds a suffix, or an empty string."""
         return next((name for name in self.servers() if name.startswith(planned)), "")
 
-    def connect(self, planned: str) -> KubeClient:
+    def connect(self, planned: str, limits: RequestLimits = DEFAULT_LIMITS) -> KubeClient:
         server = self._find_server(planned)
         address = self.servers()[server]["public_net"]["ipv4"]["ip"]
         content = self._run(server, f"cat {_KUBECONFIG}")
-        return connect(parse_remote_kubeconfig(_KUBECONFIG, content, f"https://{address}:6443"), FAIL_FAST_LIMITS)
+        return connect(parse_remote_kubeconfig(_KUBECONFIG, content, f"https://{address}:6443"), limits)
 
     @contextmanager
     def serving(self, server: str) -> Iterator[None]:
@@ -80,7 +80,7 @@ class CsiController:
             if not self._find_server(server):
                 continue
             try:
-                api = api or self.connect(server)
+                api = api or self.connect(server, FAIL_FAST_LIMITS)
                 self._reconcile(api)
             except (DrkitError, subprocess.SubprocessError) as error:
                 _log.warning("CSI stand-in: %s", error)
