@@ -211,7 +211,9 @@ def test_blank_machine_protects_the_new_cluster(
         report = json.loads(drkit("restore", "--to", "new", "--json", *options).stdout)
         shutil.rmtree(memory)
 
-        (hand_back,) = (task["message"] for task in report["todo"])
+        move_traffic, hand_back = (task["message"] for task in report["todo"])
+        assert move_traffic.startswith("move the traffic")  # this cluster has no site
+
         drkit("setup", "keys", "open", key, "--output=opened")
         assert report["restore"] in Path("opened/drkit.yaml").read_text()
         assert f"Terraform again, hand it {NEW} (id 42)" in hand_back
@@ -262,7 +264,7 @@ def test_same_key_restores_the_newest_backup_of_the_new_cluster(
     with TemporaryDirectory(dir="/var/tmp") as home:
         machine.use_home(Path(home))
         plan = drkit("restore", "--to", "hosts", "--plan", key).stdout
-        assert (newest in plan, old in plan, f"server-files/{NEW}" in plan) == (True, False, True)
+        assert (newest in plan, old in plan, f"files of node {NEW}" in plan) == (True, False, True)
         drkit("restore", "--to", "spare", key)
 
     with postgres.dsn(spare).connect() as connection:
