@@ -442,6 +442,13 @@ class SimulatedProject:
                 self._synced_arguments.pop(key, None)
                 self.sync_errors.append(f"{key}: {error}")
 
+    def remove_balancer(self, balancer_id: int) -> None:
+        """Remove a load balancer from the backend, after the queued updates, one of which may still be creating it.
+
+        This waits for them, so call it without ``lock``, as the work of an action.
+        """
+        self._sync_pool.submit(self.backend.remove_balancer, balancer_id).result()
+
     def target_addresses(self, balancer: Document) -> Iterator[tuple[int, str]]:
         """Yield the ID and address of each Hetzner server that a load balancer can send traffic to."""
         for target, server in itertools.product(balancer["targets"], self.resources["servers"].values()):

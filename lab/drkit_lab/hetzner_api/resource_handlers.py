@@ -623,7 +623,7 @@ def delete_balancer(project: SimulatedProject, balancer: Document) -> Document:
     action = project.start_action(
         "delete_load_balancer",
         ("load_balancer", balancer["id"]),
-        work=lambda: project.backend.remove_balancer(balancer["id"]),
+        work=lambda: project.remove_balancer(balancer["id"]),
         effect=remove,
     )
     return {"action": action.document()}
