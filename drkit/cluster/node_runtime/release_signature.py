@@ -1,6 +1,6 @@
 """Verifying the file ``InRelease`` of a Debian mirror, which has the digests of all package indexes.
 
-This needs ``gpgv`` or ``sqv``; apt depends on one of them. Only the signature of the release's own key counts. drkit
+This needs GnuPG or ``sqv``; apt depends on one of them. Only the signature of the release's own key counts. drkit
 brings that key, so it needs no keyring of Debian on this machine.
 """
 
@@ -33,6 +33,16 @@ _RELEASE_KEYS = {
 }
 """The Debian Stable Release Keys, each below its fingerprint: ``gpg --export-options export-minimal --export``."""
 
+_GNUPG_OPTIONS = ("--homedir", ".", "--status-fd", "1")
+_VERIFIERS = {
+    "gpgv": _GNUPG_OPTIONS,
+    # The gpgv of GnuPG 2.5 stops at the first signature of an unknown key, and the release key signs last.
+    # gpg goes on, unless it has --batch.
+    "gpg": (*_GNUPG_OPTIONS, "--no-options", "--no-default-keyring", "--no-autostart", "--no-tty", "--verify"),
+    "sqv": ("--cleartext",),
+}
+"""The programs that can verify a signature, in the order in which they are tried, each with its own options."""
+
 
 def signed_text(message: bytes, suite: str) -> str:
     """Return the text of a message that the key of a release, such as ``trixie``, has signed.
@@ -41,35 +51,32 @@ def signed_text(message: bytes, suite: str) -> str:
 
     Raises:
         ValueError: the message has no valid signature of that key.
-        SourceFailed: neither program is installed.
+        SourceFailed: no program is installed that can verify it.
     """
-    with TemporaryDirectory(prefix="drkit-release-") as directory:
-        Path(directory, "key.gpg").write_bytes(base64.b64decode(_RELEASE_KEYS[suite]))
-        Path(directory, "InRelease").write_bytes(message)
+    programs = [program for program in _VERIFIERS if shutil.which(program)]
+    if not programs:
+        raise SourceFailed(
+            "cannot verify Debian's signature: install the package gpgv or gnupg2, or sqv 1.3 or newer", final=True
+        )
 
-        if not _verify(directory):
-            raise ValueError("it has no valid signature of Debian's release key")
-        return Path(directory, "Release").read_text(encoding="utf-8")
+    for program in programs:
+        with TemporaryDirectory(prefix="drkit-release-") as directory:
+            Path(directory, "key.gpg").write_bytes(base64.b64decode(_RELEASE_KEYS[suite]))
+            Path(directory, "InRelease").write_bytes(message)
 
+            if _verify(program, directory):
+                return Path(directory, "Release").read_text(encoding="utf-8")
 
-def _verify(directory: str) -> bool:
-    options = ["--keyring", "./key.gpg", "--output", "Release"]
-
-    if shutil.which("gpgv"):
-        status = _run(["gpgv", *options, "--homedir", ".", "--status-fd", "1", "InRelease"], directory).stdout
-        keywords = re.findall(rb"^\[GNUPG:\] (\w+)", status, re.MULTILINE)
-
-        # The exit status is of no use, because gpgv also fails for the signatures of Debian's other keys.
-        # It reports a second text, which may be unsigned, as an ERROR.
-        return b"VALIDSIG" in keywords and b"ERROR" not in keywords and b"BADSIG" not in keywords
-
-    if shutil.which("sqv"):
-        return _run(["sqv", *options, "--cleartext", "InRelease"], directory).returncode == 0
-
-    raise SourceFailed(
-        "cannot verify Debian's signature: install the package gpgv or gnupg2, or sqv 1.3 or newer", final=True
-    )
+    raise ValueError(f"it has no valid signature of Debian's release key, according to {' and '.join(programs)}")
 
 
-def _run(argv: list[str], directory: str) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(argv, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+def _verify(program: str, directory: str) -> bool:
+    argv = [program, "--keyring", "./key.gpg", "--output", "Release", *_VERIFIERS[program], "InRelease"]
+    result = subprocess.run(argv, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    if program == "sqv":
+        return result.returncode == 0
+
+    # GnuPG's exit status is of no use, because it also fails for the signatures of Debian's other keys.
+    # It reports a second text, which may be unsigned, as an ERROR.
+    keywords = re.findall(rb"^\[GNUPG:\] (\w+)", result.stdout, re.MULTILINE)
+    return b"VALIDSIG" in keywords and b"ERROR" not in keywords and b"BADSIG" not in keywords

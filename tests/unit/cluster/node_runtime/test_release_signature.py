@@ -16,7 +16,7 @@ from drkit.common.errors import SourceFailed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("program", ["gpgv", "sqv"])
+@pytest.mark.parametrize("program", ["gpgv", "gpg", "sqv"])
 def test_only_the_signed_release_is_accepted(program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with urllib.request.urlopen(f"{apt_mirror()}dists/{SUITE}/InRelease") as response:  # noqa: S310 - apt's own
         release = response.read()
