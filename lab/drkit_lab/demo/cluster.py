@@ -65,6 +65,7 @@ class Owner:
         """Return what the owner answers, whichever command asks."""
         return {
             "Store them in": self.machine.vault,
+            "Download missing database programs": "",
             "Archive the WAL": "n",
             "has the host key": "y",
             "STORAGE_BOX_TOKEN": "",
