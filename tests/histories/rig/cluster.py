@@ -154,10 +154,23 @@ class Cluster:
     def _is_stuck(self, pod: Object) -> bool:
         if pod["spec"].get("nodeName") in self.disks:
             containers = pod["status"].get("containerStatuses", ())
-            return any(container["restartCount"] >= _CRASH_LOOP_RESTARTS for container in containers)
+            is_crashing = any(container["restartCount"] >= _CRASH_LOOP_RESTARTS for container in containers)
+            return is_crashing or self._lacks_directory(pod)
 
         since = self._unscheduled_since.setdefault(pod["metadata"]["uid"], time.monotonic())
         return time.monotonic() - since > _STUCK_SECONDS
+
+    def _lacks_directory(self, pod: Object) -> bool:
+        """Return whether the directory of one of a pod's claims is gone, so that no kubelet can start the pod."""
+        disk = self.disks[pod["spec"]["nodeName"]]
+
+        for volume in self.list("/api/v1/persistentvolumes"):
+            claim = volume["spec"].get("claimRef")
+            is_mounted = volume["status"].get("phase") == "Bound" and _holds(pod, {"metadata": claim})
+            if is_mounted and not local_path.directory_of(volume, disk).exists():
+                return True
+
+        return False
 
     def _boot(self, name: str) -> HollowServer:
         node = self._network.boot(name)

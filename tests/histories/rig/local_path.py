@@ -55,8 +55,7 @@ def reclaim(api: NodeApiClient, disks: Mapping[str, Path], volume: Object) -> No
     if not awaits_removal(volume, disks):
         return
 
-    directory = disks[node_of(volume)] / volume["spec"]["local"]["path"].removeprefix("/")
-    shutil.rmtree(directory, ignore_errors=True)
+    shutil.rmtree(directory_of(volume, disks[node_of(volume)]), ignore_errors=True)
     api.delete(f"/api/v1/persistentvolumes/{volume['metadata']['name']}")
 
 
@@ -78,6 +77,11 @@ def local_volume(node: str, path: str) -> Object:
         "local": {"path": path},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}},
     }
+
+
+def directory_of(volume: Object, disk: Path) -> Path:
+    path: str = volume["spec"]["local"]["path"]
+    return disk / path.removeprefix("/")
 
 
 def node_of(volume: Object) -> str:
