@@ -101,7 +101,7 @@ def _repair(
     last = world.owner.follow_hints(command, int(hint))
     world.owner.judge.checked[DEAD_ENDS] += last.status != 0
 
-    has_revert = last.words.verb == "undo" and last.status == 0
+    has_revert = last.words.verb == "undo" and last.status == 0 and "--no-save" not in last.words
     if then == "revert" and has_revert and not was_killed and command.status in {0, *_REFUSALS}:
         world.owner.revert(last)
     if then == "follow-warning":
