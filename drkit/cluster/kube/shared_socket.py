@@ -45,7 +45,11 @@ class SharedSocket:
         self._timeout = seconds
 
     def recv(self, size: int) -> bytes:
-        return self._retry(partial(self._socket.recv, size), select.POLLIN)
+        try:
+            return self._retry(partial(self._socket.recv, size), select.POLLIN)
+        except BrokenPipeError:
+            # At the end of the data, OpenSSL tries to send an alert. Python 3.13 raises if that is no longer possible.
+            return b""
 
     def sendall(self, data: bytes) -> None:
         unsent = memoryview(data)
