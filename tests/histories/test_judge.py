@@ -7,7 +7,7 @@ from pathlib import Path
 import grimp
 import pytest
 
-from tests.histories.judge.command import Command, Words
+from tests.histories.judge.command import Command, Selector, Words
 from tests.histories.judge.contents import DatabasePrograms, Values
 from tests.histories.judge.invariants import Judge, Promise, Violation
 from tests.histories.judge.state import Item, State, Volume
@@ -103,6 +103,13 @@ def test_only_a_named_loss_is_excused(source: str, promises: set[Promise]) -> No
     undo = command("undo app1/data --no-save", UNDO.before, UNDO.after, output)
 
     assert broken(judge_with().judge(undo)) == promises
+
+
+def test_object_without_a_namespace_can_be_named() -> None:
+    selector = Selector.parse("manifests/-/namespaces/app1")
+
+    assert selector.selects_object("Namespace app1")
+    assert not selector.selects_object("ConfigMap app1/settings")
 
 
 @pytest.mark.parametrize(("files", "promises"), [([], {Promise.AS_ASKED}), (["app.db"], set())])

@@ -41,7 +41,8 @@ class Selector:
         match name.removeprefix("namespace/").split("/"):
             case ["manifests", namespace, kind, item] | [namespace, kind, item] if namespace in {application, "-"}:
                 singular = kind.lower().removesuffix(".apps").removesuffix("s")
-                return cls(application=application, object_name=f"{singular} {namespace}/{item}", has_data=False)
+                full_name = item if namespace == "-" else f"{namespace}/{item}"
+                return cls(application=application, object_name=f"{singular} {full_name}", has_data=False)
             case ["manifests", *_]:
                 return cls(application=application, has_data=False)
             case [kind, namespace, volume, *_] if kind in _VOLUME_KINDS:
