@@ -144,8 +144,8 @@ def accept_loss(
     rollback/VAULT: you restored the vault from a snapshot, and give up later points. Run it once, with the signing key,
     before the next backup. If you did not restore it yourself, first read: drkit restore runbook vault-rolled-back
 
-    replaced/VAULT: you deleted or recreated the vault. This machine forgets which repository and which backups
-    were at its address. Nothing in the vault is changed. Run it on every machine that has used the vault.
+    replaced/VAULT: you deleted or recreated the vault, or start again at another address. This machine forgets which
+    repository and which backups it had. Nothing in the vault is changed. Run it on every machine that has used it.
 
     state: drkit could not read some of its own records, and goes on without them.
 

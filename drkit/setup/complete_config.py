@@ -52,6 +52,7 @@ from drkit.target.providers.dns_zones import open_zones
 from drkit.target.providers.hetzner import project
 from drkit.target.providers.hetzner.tokens import probe_token
 from drkit.target.traffic.moves import TrafficPlan
+from drkit.vault.local_state import forget_former_addresses
 from drkit.vault.points.archive_names import slug
 from drkit.vault.ssh_commands import remote_path
 
@@ -140,6 +141,7 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
     if old_vaults:
         make_vault_keys(file.parent, location, list(urls))
     update_config(file, changes)
+    forget_former_addresses(load_config(file))
 
     for name, old in old_vaults.items():
         if old.is_remote:  # it has no backups

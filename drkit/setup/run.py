@@ -56,6 +56,7 @@ from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_locat
 from drkit.sources.downloads.consent import allow_downloads, known_answer
 from drkit.sources.postgres.wal.enable import ArchivingOffer
 from drkit.target.providers.hetzner.tokens import probe_token
+from drkit.vault.local_state import forget_former_addresses
 from drkit.vault.points.applications import Application
 from drkit.vault.site import open_site, read_own_config
 
@@ -108,6 +109,7 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         else:
             _require_unused_place(request)
             created = _write_setup(request, dialog, reporter)
+            forget_former_addresses(load_config(file))
         list_login(file)
         if request.config_only:
             add_basics(file, request.choices)

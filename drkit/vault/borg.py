@@ -54,6 +54,7 @@ from drkit.vault.local_state import (
     borg_cache_dir,
     forget_interrupted_writer,
     interrupted_writer,
+    last_address,
     missing_repository_error,
     record_size,
     repository_id_file,
@@ -138,8 +139,9 @@ class BorgVault:
     """A Borg repository, local or over SSH. Several threads may read from it at a time, one may write."""
 
     def __init__(
-        self, name: str, repository: borg_command.Repository, passphrase: str, *, alternative: str = ""
+        self, name: str, repository: borg_command.Repository, passphrase: str, *, alternative: str = "", cluster: str = ""
     ) -> None:
+        """Open no connection yet. ``cluster`` names the setup, if this is one of the vaults in its ``drkit.yaml``."""
         self.name = name
         self.repository = repository
         self._passphrases = (passphrase, alternative) if alternative else (passphrase,)
@@ -155,6 +157,7 @@ class BorgVault:
         )
         self._writers = borg_locks.SharedFlag(self.paths.cache / "writers.lock")
         """Raised around each write, so that idle readers on this machine give way."""
+        self._last_address = last_address(cluster, name) if cluster else None
         self._ssh = shared_connection(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
 
         # The Borg processes that were started early: writers by archive, and readers by archive and path.
@@ -192,6 +195,11 @@ class BorgVault:
     def is_recorded(self) -> bool:
         """Whether this machine has opened a repository at the vault's address, and so accepts no other."""
         return self.paths.id_file is not None and self.paths.id_file.exists()
+
+    @property
+    def was_used(self) -> bool:
+        """Whether this machine knows that the vault has had a repository, at this address or at an earlier one."""
+        return self.is_recorded or bool(self._last_url())
 
     def linked_name(self, cluster: str, source: str) -> str:
         """Return the name of the repository beside this vault that holds one volume: 32 hexadecimal digits."""
@@ -248,15 +256,37 @@ class BorgVault:
         """Create the repository unless it exists, and return whether it was created.
 
         Raises:
-            NoRepository: a repository that this machine has used is missing. A new one would hide that loss.
+            NoRepository: a vault that this machine has used is missing. A new one would hide that loss.
         """
-        if self.is_recorded:
-            try:
-                self.info()
-            except errors.NoRepository as error:
-                raise missing_repository_error(self, error) from error
-            return False
+        if self.was_used:
+            self._require_repository()
 
+        is_new = not self.was_used and self._create_repository()
+        if self._last_address is not None:
+            self._last_address.write(self.repository.url)
+
+        return is_new
+
+    def missing_error(self, error: errors.NoRepository) -> errors.NoRepository:
+        """Return the error for a vault that ``was_used``, and has no repository at its address."""
+        if self.is_recorded:
+            return missing_repository_error(self, error)
+
+        return errors.NoRepository(
+            f"vault {self.name}: there are no backups at {self.repository.url}; they were at {self._last_url()}",
+            f"correct vaults.{self.name}.url; to start again without them: drkit status accept replaced/{self.name}",
+        )
+
+    def _last_url(self) -> str:
+        return "" if self._last_address is None else self._last_address.read()
+
+    def _require_repository(self) -> None:
+        try:
+            self.info()
+        except errors.NoRepository as error:
+            raise self.missing_error(error) from error
+
+    def _create_repository(self) -> bool:
         require_creatable(self.repository.url)
         try:
             self._call(borg_command.create_repository(self.repository, default_encryption()))
@@ -863,6 +893,6 @@ def open_vaults(
             repository = replace(repository, lock_wait=lock_wait)
 
         next_passphrase = secrets.fetch_beside(settings.passphrase, secrets.NEXT_SUFFIX)
-        opened[name] = BorgVault(name, repository, passphrase, alternative=next_passphrase)
+        opened[name] = BorgVault(name, repository, passphrase, alternative=next_passphrase, cluster=config.cluster.name)
 
     return opened

@@ -24,9 +24,11 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoRepository, VaultLocked
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
+from drkit.config.model import Config
 from drkit.vault.base import Vault
 from drkit.vault.borg_command import BorgPaths
 from drkit.vault.borg_internals.guard import NONCES_PER_SECOND
+from drkit.vault.points.archive_names import slug
 
 # Files in Borg's security directory: the next free counter value in hex, and the time of the newest known manifest.
 _NONCE = "nonce"
@@ -36,6 +38,22 @@ _TIMESTAMP = "manifest-timestamp"
 def repository_id_file(identity: str) -> Path:
     """Return the file in which the guard records the id of the repository at a vault's address."""
     return state.state_dir() / "vaults" / f"{identity}.repository"
+
+
+def last_address(cluster: str, vault: str) -> StateFile[str]:
+    """Return the record of the URL at which a backup has last found or created the vault of this name.
+
+    All other records are named after the URL, so without this one a mistyped URL would look like a new vault.
+    """
+    return StateFile(state.state_dir() / "vaults" / f"{slug(cluster)}.{vault}.address.json", str, default="")
+
+
+def forget_former_addresses(config: Config) -> None:
+    """Let the next backup create the vaults at their present addresses, because the user has just chosen these."""
+    for name, vault in config.vaults.items():
+        record = last_address(config.cluster.name, name)
+        if record.read() != vault.url:
+            record.remove()
 
 
 def record_size(identity: str, size: int) -> None:

@@ -32,6 +32,7 @@ from drkit.common.state_files import list_unreadable_records
 from drkit.common.values import Value
 from drkit.sources.kinds import continuous_archives
 from drkit.vault.base import Vault
+from drkit.vault.local_state import last_address
 from drkit.vault.points import signing
 from drkit.vault.points.accepted_losses import accept_shrinkage
 from drkit.vault.points.missing_archives import MissingArchive, recorded_archives
@@ -220,6 +221,7 @@ def _replacement(site: Site, vault: Vault, reporter: Reporter) -> _Loss:
     def forget_vault() -> None:
         with site.lock_vaults([vault.name], "drkit status accept", reporter):
             remove_vault_records(vault.identity)
+            last_address(site.config.cluster.name, vault.name).remove()
 
     return _Loss(
         name=f"{REPLACED}/{vault.name}",

@@ -24,7 +24,6 @@ from drkit.config.sections import VaultConfig
 from drkit.setup.vault_keys import space_key_options
 from drkit.vault.borg import BorgVault, repository_from_config, require_creatable
 from drkit.vault.fill_level import DiskSpace, find_storages, measure_directory, measure_space, parse_df
-from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
 from drkit.vault.ssh_commands import SSH_FAILED, run_remote, with_key
 from drkit.vault.ssh_multiplexer import shared_connection
@@ -105,12 +104,12 @@ def repository_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_backup_key(config: Config, name: str, vault: VaultConfig) -> str:
-    return _check_vault(config, vault, _open_vault(name, vault, pruning=False))
+    return _check_vault(config, vault, _open_vault(config, name, pruning=False))
 
 
 def _check_prune_key(config: Config, name: str, vault: VaultConfig) -> str:
     with _OTHER_LOGIN:
-        borg_vault = _open_vault(name, vault, pruning=True)
+        borg_vault = _open_vault(config, name, pruning=True)
         try:
             return _check_vault(config, vault, borg_vault)
         finally:
@@ -118,10 +117,11 @@ def _check_prune_key(config: Config, name: str, vault: VaultConfig) -> str:
                 borg_vault.disconnect()
 
 
-def _open_vault(name: str, vault: VaultConfig, *, pruning: bool) -> BorgVault:
+def _open_vault(config: Config, name: str, *, pruning: bool) -> BorgVault:
+    vault = config.vaults[name]
     repository = repository_from_config(vault, pruning=pruning)
     passphrase = secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase")
-    borg_vault = BorgVault(name, repository, passphrase)
+    borg_vault = BorgVault(name, repository, passphrase, cluster=config.cluster.name)
     borg_vault.outage_seconds = 0  # a check reports the present state, and does not wait for an outage to end
     return borg_vault
 
@@ -130,8 +130,8 @@ def _check_vault(config: Config, vault: VaultConfig, borg_vault: BorgVault) -> s
     try:
         archives = borg_vault.archives()
     except NoRepository as error:
-        if borg_vault.is_recorded:  # this machine has used the repository before
-            raise missing_repository_error(borg_vault, error) from error
+        if borg_vault.was_used:
+            raise borg_vault.missing_error(error) from error
 
         require_creatable(vault.url)
         return f"{vault.url}: reachable; no repository yet, the first backup creates it"

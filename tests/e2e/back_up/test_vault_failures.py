@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.config.loader import update_config
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.site import BORG, PASSPHRASE, Site, finish
@@ -78,6 +79,27 @@ def test_missing_repository_is_an_error_and_is_not_recreated(site: Site, small_d
     result = site.run("backup", expect=10)
     assert "no longer exists" in result.err
     assert not site.vault.exists()
+
+
+def test_mistyped_address_starts_no_new_history(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    site.run("backup")
+    former = site.vault.rename(site.path / "moved")
+
+    update_config(site.config, {("vaults", "databases", "url"): "mvoed"})
+    refusal = site.run("backup", expect=10).err
+    assert f"there are no backups at {site.path}/mvoed; they were at {site.vault}" in refusal
+    assert "correct vaults.databases.url" in site.run("setup", "check", expect=10).out
+    assert not list(site.path.glob("mvoed*"))
+
+    update_config(site.config, {("vaults", "databases", "url"): former.name})
+    site.run("backup")
+    assert len(site.points()) == 2
+
+    update_config(site.config, {("vaults", "databases", "url"): "empty"})
+    site.run("status", "accept", "replaced/databases", "--confirm=shop")
+    site.run("backup")
+    assert len(site.points()) == 1
 
 
 @pytest.mark.hours
