@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, urlencode
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from drkit.backup.recovery_key.risk_record import accepted_risks
+from drkit.backup.recovery_key.risk_record import accepted_risks, outside_risk
 from drkit.cluster.sql.connection import Dsn, parse_dsn
 from drkit.common.errors import ConfigurationError
 from drkit.common.findings import Finding
@@ -24,7 +24,6 @@ from drkit.common.text_format import printable
 from drkit.config import loader
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
-from drkit.service.status.coverage import outside_risk
 from drkit.setup.complete_config import store_secret
 from drkit.setup.config_file import dsn_file
 from drkit.setup.dialog import Dialog

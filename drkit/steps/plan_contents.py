@@ -94,5 +94,7 @@ class PlannedChange:
     _: KW_ONLY
     creates: Ref | None = None
     """The namespace of a new object, and its ``KIND/NAME`` for kubectl."""
+    ends_pods_of: tuple[Ref, ...] = ()
+    """The workloads whose pods may be stopped or replaced, each as its namespace and ``KIND/NAME``."""
     is_warning: bool = False
     """The line changes nothing. It names what the undo leaves as it is, or what the user has to do."""

@@ -16,6 +16,11 @@ def accepted_risks(cluster: str) -> StateFile[dict[str, datetime]]:
     return StateFile(state.state_dir() / "risks" / f"{slug(cluster)}.json", dict[str, Timestamp], default={})
 
 
+def outside_risk(application: str, place: str) -> str:
+    """Return the name of the risk that an application has data outside its volumes, and in no backup."""
+    return f"outside/{application}/{place}"
+
+
 def recover_risks(cluster: str, published: Mapping[str, datetime]) -> None:
     """Create the record from the sealed configuration, unless this machine has one."""
     record = accepted_risks(cluster)

@@ -126,6 +126,12 @@ def workload_of(pod: Object) -> Ref:
     return Ref(fields.namespace(pod), workload or f"Pod/{fields.name(pod)}")
 
 
+def as_workloads(obj: Object) -> tuple[Ref, ...]:
+    """Return an object as ``workload_of`` names it, or nothing if it is no workload."""
+    kind = fields.text(obj, "kind")
+    return (Ref(fields.namespace(obj), f"{kind}/{fields.name(obj)}"),) if kind in WORKLOAD_KINDS else ()
+
+
 def split_workload(workload: Ref) -> tuple[str, str]:
     """Return the kind and the name in a result of ``workload_of``."""
     kind, _, name = workload.name.partition("/")

@@ -87,8 +87,11 @@ class FindSettingsReaders(Step):
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         readers = _find_readers(context, find_differences(context))
-        for workload in sorted({workload_of(pod) for pod in readers}):
-            yield PlannedChange(f"restart {describe_workload(workload)}, which reads reverted settings")
+        restarted = [pod for pod in readers if not _reason_not_to_restart(pod, context)]
+
+        for workload in sorted(set(map(workload_of, restarted))):
+            description = f"restart {describe_workload(workload)}, which reads reverted settings"
+            yield PlannedChange(description, ends_pods_of=(workload,))
 
     def run(self, call: StepCall) -> SettingsReaders:
         readers = _find_readers(call.context, find_final_differences(call))

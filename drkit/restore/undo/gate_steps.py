@@ -74,7 +74,8 @@ class HoldDataUsers(Step):
         require_no_held_claims(context, {workload.namespace for workload in stopped})
 
         for workload in stopped:
-            yield PlannedChange(f"stop {describe_workload(workload)} until the data is restored")
+            description = f"stop {describe_workload(workload)} until the data is restored"
+            yield PlannedChange(description, ends_pods_of=(workload,))
 
         yield from list_changed_images(context, cluster, data)
 

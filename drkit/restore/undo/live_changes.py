@@ -100,15 +100,22 @@ def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()
 
     Args:
         done: the ids of the steps that earlier attempts have completed.
+
+    Raises:
+        PreflightFailed: a change would destroy data that the undo cannot save.
     """
+    from drkit.restore.undo.ephemeral_databases import check_ephemeral_databases  # noqa: PLC0415 - slow to import
+
     unfinished = {step.source for step in plan.steps if step.id not in done}
     steps = [step for step in plan.remaining_steps if step.source in unfinished]
 
     with ExitStack() as stack:
         context = backups.context(plan, stack, restore_id="plan")
-        return context.sources.with_fallback(
+        changes = context.sources.with_fallback(
             lambda: tuple(change for step in steps for change in step.list_changes(context)), backups.warnings.append
         )
+
+        return (*changes, *check_ephemeral_databases(context, changes))
 
 
 def removal_commands(changes: Sequence[PlannedChange]) -> Iterator[str]:

@@ -38,14 +38,18 @@ def _describe_protection(item: DataItem) -> str:
 
 
 def check_applications(facts: StatusFacts) -> Iterator[Finding]:
-    """Yield a note for each database that cannot be dumped.
+    """Yield a note for each database that cannot be dumped, or that has only its dump when its pod ends.
 
-    Such a database becomes a risk through its volume, if its files were copied while it was writing them.
+    One without a dump becomes a risk through its volume, if its files were copied while it was writing them.
     """
     for application in facts.status.applications:
         for item in application.data:
-            if item.protection is Protection.NO_DUMP:
-                server = Ref(application.name, item.name)
+            server = Ref(application.name, item.name)
+
+            if item.protection is Protection.DUMP and item.reason:
+                message = f"{item.type} in {server} is dumped, but {item.reason}"
+                yield note(f"ephemeral/{server}", message, "drkit backup  # then mount its claim at that path")
+            elif item.protection is Protection.NO_DUMP:
                 message = f"{item.type} in {server} has no dump, so only its files are backed up: {item.reason}"
 
                 # A hint must be one line that a shell can run, so the advice becomes its comment.

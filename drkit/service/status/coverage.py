@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
+from drkit.backup.recovery_key.risk_record import outside_risk
 from drkit.backup.verify.recoverability import Recoverability
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
@@ -104,11 +105,6 @@ def _acceptable(name: str, message: str, command: str, comment: str) -> Finding:
     if command:
         return risk(name, message, f"{command}  # {comment}; or do without: {accept}", code=ACCEPTABLE)
     return risk(name, message, f"{accept}  # if it is protected otherwise", code=ACCEPTABLE)
-
-
-def outside_risk(application: str, place: str) -> str:
-    """Return the name of the risk that an application has data outside its namespace, and in no backup."""
-    return f"outside/{application}/{place}"
 
 
 @dataclass(frozen=True)

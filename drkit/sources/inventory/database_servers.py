@@ -13,13 +13,13 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, split_workload, without_kind, workload_of
@@ -113,7 +113,7 @@ def find_database_servers(
     """Return the servers and the databases that are in no volume, except those of CloudNativePG."""
     mounts_by_container = _mounts_of_running_containers(volumes)
     containers = [Container(first.mount.pod, first.mount.container) for first, *_ in mounts_by_container.values()]
-    visible = list(_visible_containers(storage))
+    visible = list(visible_containers(storage.pods))
     without_volume = [container for container in visible if container.key not in mounts_by_container]
     processes = find_server_processes([*containers, *without_volume], api, nodes)
 
@@ -139,25 +139,35 @@ def find_database_servers(
     with process.thread_pool(_MAX_WORKERS, "probe databases") as pool:
         found = [*pool.map(probe, candidates), *absent]
 
-    known = {server.server.key for server in found}
-    for server in _find_outside_volumes(visible, processes):
-        if server.server.key not in known and not is_configured(config, server.server):
-            known.add(server.server.key)
-            found.append(server)
+    ephemeral = {server.server.key: server for server in find_ephemeral_databases(visible, processes)}
+    found = [_with_ephemeral_data(server, ephemeral.pop(server.server.key, None)) for server in found]
+    found += [server for server in ephemeral.values() if not is_configured(config, server.server)]
 
     return [_with_primary(server, found) for server in found]
 
 
-def _visible_containers(storage: ClusterStorage) -> Iterator[Container]:
+def _with_ephemeral_data(found: FoundServer, ephemeral: FoundServer | None) -> FoundServer:
+    """Correct the verdict on a server that mounts a volume, but has its data elsewhere."""
+    if ephemeral is None:
+        return found
+    if found.protection is Protection.NO_DUMP:  # the files of its volume are no fallback
+        return ephemeral
+    if found.protection is Protection.DUMP:
+        return replace(found, reason=ephemeral.reason)
+
+    return found
+
+
+def visible_containers(pods: Iterable[Object]) -> Iterator[Container]:
     """Yield the running containers of lasting workloads, if their node can see their processes."""
-    for pod in storage.pods:
+    for pod in pods:
         kind, _name = split_workload(workload_of(pod))
         if kind in SERVER_KINDS:
             containers = (Container(pod, spec["name"]) for spec in fields.items(pod, "spec", "containers"))
             yield from (container for container in containers if container.is_running and container.id)
 
 
-def _find_outside_volumes(containers: Iterable[Container], processes: ServersByContainer) -> Iterator[FoundServer]:
+def find_ephemeral_databases(containers: Iterable[Container], processes: ServersByContainer) -> Iterator[FoundServer]:
     """Yield the databases in a container's own files or in an ``emptyDir``. A Redis there is a cache."""
     for container in containers:
         for found in processes.get(container.key, ()):

@@ -85,7 +85,7 @@ class ReuseVolume(Step):
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         api = context.shared(LiveObjects).api
-        yield PlannedChange(self.describe())
+        yield PlannedChange(self.describe(), ends_pods_of=tuple(map(workload_of, self._holding_pods(api))))
 
         if self._would_be_deleted(api):
             yield PlannedChange(f"set the reclaim policy of {self.volume} to Retain, and restart the pods that use it")
@@ -129,14 +129,21 @@ class ReuseVolume(Step):
 
     def _release(self, api: KubeApi) -> None:
         """Delete the pods that hold a deleted claim. Their replacements cannot start until the claim is back."""
-        claim = get_if_exists(api, claim_path(self.claim))
-        if not restorable.is_being_deleted(claim):
-            return
+        for pod in self._holding_pods(api):
+            api.delete(PODS.object_path(*fields.namespaced_name(pod)), uid=pod["metadata"]["uid"])
+
+        if self._is_claim_deleted(api):
+            raise NotReady
+
+    def _holding_pods(self, api: KubeApi) -> list[Object]:
+        if not self._is_claim_deleted(api):
+            return []
 
         pods = ClaimAccess(api, self.claim, connect=lambda _: None).workload_pods()
-        for pod in filter(controller_identity, pods):
-            api.delete(PODS.object_path(*fields.namespaced_name(pod)), uid=pod["metadata"]["uid"])
-        raise NotReady
+        return list(filter(controller_identity, pods))
+
+    def _is_claim_deleted(self, api: KubeApi) -> bool:
+        return restorable.is_being_deleted(get_if_exists(api, claim_path(self.claim)))
 
 
 class RenewClaim(Step):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 
 from tests.histories.applications import LAYOUTS, Application
 from tests.histories.events.registry import Role, event
 from tests.histories.judge.contents import CONTROL_FILE, LOST_CONTROL_FILE, SERVER_DIRECTORY
-from tests.histories.judge.state import INNER_DISK
+from tests.histories.judge.state import INNER_DISK, UNMOUNTED
 from tests.histories.rig.api import Object
 from tests.histories.rig.cluster import SERVER, WORKER
 from tests.histories.rig.kubelet import IMAGE_PREFIX
@@ -16,6 +17,14 @@ from tests.support.hollow.node_agent import STORAGE
 
 _DATABASES = (*["none"] * 20, *["sqlite"] * 9, "postgres", "mariadb", "outside", "outside")
 """A server costs as much time as ten other applications, so it is rare."""
+
+# The parent exits when the row is committed. The child keeps the file open, as an application does.
+_OPEN_DATABASE = """import os, signal, sqlite3, sys
+database = sqlite3.connect(sys.argv[1], isolation_level=None)
+database.execute("create table notes as select ? as value", sys.argv[2:])
+if os.fork() == 0:
+    signal.pause()
+os._exit(0)"""
 
 
 @event(Role.FIXED, storage=[*LAYOUTS], database=_DATABASES, node=(SERVER, WORKER), busy=("no", "no", "no", "yes"))
@@ -69,6 +78,13 @@ def write(world: World, app: Application) -> bool:
 def fill_cache(world: World, app: Application) -> bool:
     value = world.new_value(app.name)
     return world.cluster.run_in_pod(app.name, "web", f"mkdir -p /data/cache; echo {value} >/data/cache/{value}")
+
+
+@event(Role.CHANGE)
+def misplace_database(world: World, app: Application) -> bool:
+    """Have the application create an SQLite database outside its volumes, as after a change of its image's paths."""
+    program = shlex.join(["python3", "-IS", "-c", _OPEN_DATABASE, f"/{UNMOUNTED}/app.db", world.new_value(app.name)])
+    return world.cluster.run_in_pod(app.name, "web", f"mkdir /{UNMOUNTED}; {program} >/dev/null 2>&1")
 
 
 @event(Role.CHANGE, weight=2, what=("page", "uploads", "rows"))

@@ -9,6 +9,7 @@ app5: deploy database=sqlite  # after a kill, the hint took back the entire volu
 app6: deploy  # the undo stopped the pod that held a deleted claim, whose volume was not the one in the backup
 app7: deploy storage=claim-and-host-path  # the same happened in the undo of another volume of that pod
 app8: deploy database=postgres  # a full vault was taken for a broken server; the undo created a server without its claim
+app9: deploy  # the undo stopped a pod whose database was in no volume
 
 app1: write
 app2: write
@@ -18,6 +19,7 @@ app5: write
 app6: write
 app7: write
 app8: write
+app9: write
 owner: backup
 
 app6: reinstall
@@ -32,8 +34,10 @@ app7: delete-claim
 app1: delete
 app2: delete
 app3: move
+app9: misplace-database
 
 app7: undo what=other-volume
+app9: undo what=volume
 app1 app2 app3 app4 app6: undo what=namespace-and-volume
 app5: undo-file file=app.db then=kill-when-saved
 

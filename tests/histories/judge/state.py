@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -26,9 +27,12 @@ PRODUCTION = "production"
 OUTSIDE = "outside"
 INNER_DISK = "disk"
 """The directory in a volume at which another file system is mounted."""
+UNMOUNTED = "state"
+"""A directory in a container's own files."""
 
 _APPLICATION = re.compile(r"(?<![a-z])app\d+")
 _DATA_DIRECTORIES = ("mnt", "var/lib/rancher/k3s/storage")
+_POD_ENTRANCES = "run/pods"
 _HOSTNAME_LABEL = "kubernetes.io/hostname"
 
 
@@ -195,6 +199,10 @@ class Observer:
                 for file, values in read_files(disk / directory, read_server):
                     items[Item(node, f"/{file.relative_to(disk)}")] = values
 
+            for pod, root in _container_roots(disk):
+                for file, values in read_files(root / UNMOUNTED, read_server):
+                    items[Item(node, f"/{pod}/{file.relative_to(root)}")] = values
+
         for name, address in self.outside_databases.items():
             rows = self.programs.run("psql", "--no-align", "--tuples-only", "--command=table notes", address)
             items[Item(OUTSIDE, f"database {name}")] = frozenset(rows.split())
@@ -226,6 +234,14 @@ class Observer:
                 set_aside.update(self.programs.query_postgres(sockets, database, "select value from notes"))
 
         return self.programs.read_server(directory, sockets)
+
+
+def _container_roots(disk: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield ``NAMESPACE/POD`` and the root directory of each container that runs on a node."""
+    for entrance in (disk / _POD_ENTRANCES).glob("*/*"):
+        with suppress(FileNotFoundError):  # a server that crashes is restarted all the time
+            for pid in re.findall(r"--target=(\d+)", entrance.read_text()):
+                yield entrance.relative_to(disk / _POD_ENTRANCES), disk / "proc" / pid / "root"
 
 
 def _list(api: NodeApiClient, path: str) -> list[Object]:

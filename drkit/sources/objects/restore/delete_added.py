@@ -13,7 +13,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_if_served
 from drkit.cluster.kube.resources import TypedObject
 from drkit.cluster.kube.restorable import SKIPPED_KINDS, SkipRule
-from drkit.cluster.workloads.cluster_pods import ClusterPods
+from drkit.cluster.workloads.cluster_pods import ClusterPods, as_workloads
 from drkit.common.errors import KubeRefused
 from drkit.common.values import Ref
 from drkit.sources.interfaces.saved_state import SavedState
@@ -69,7 +69,8 @@ class DeleteAddedObjects(Step):
                 yield PlannedChange(warning, is_warning=True)
             else:
                 selector = f"{MANIFESTS_SOURCE}/{self.namespace}"
-                yield PlannedChange(f"delete {item}, which was added since", overwrites=selector)
+                description = f"delete {item}, which was added since"
+                yield PlannedChange(description, overwrites=selector, ends_pods_of=as_workloads(item.obj))
 
     def run(self, call: StepCall) -> DeletedObjects:
         wait_for_deletions(call)

@@ -15,7 +15,7 @@ from drkit.cluster.kube import api_errors, fields, object_diff, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.cluster.kube.object_diff import FieldChange
 from drkit.cluster.kube.resources import CLUSTERS, POOLERS
-from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS
+from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS, as_workloads
 from drkit.cluster.workloads.helm_charts import HELM_CHARTS
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_truncated
@@ -154,7 +154,9 @@ def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
         else:
             _refuse_deletion_of_volumes(entry, desired, live)
             description = f"revert {entry}: {join_truncated(paths, _MAX_LISTED_FIELDS)}"
-            yield PlannedChange(description, overwrites=_selector_to_revert(context, entry))
+            may_replace_pods = any(path.startswith("spec.") for path in paths)
+            ending = as_workloads(desired) if may_replace_pods else ()
+            yield PlannedChange(description, overwrites=_selector_to_revert(context, entry), ends_pods_of=ending)
 
             for warning in describe_lone_passwords(context, desired, live):
                 yield PlannedChange(warning, is_warning=True)
