@@ -154,7 +154,13 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from facts.live_cluster
     yield from check_adoption(facts)
     yield from check_vaults(facts)
-    yield from check_sources(sources, facts.status.applications)
+
+    # If the live cluster shows why a source cannot be backed up, another backup is the wrong advice.
+    explained = {finding.subject for finding in facts.live_cluster}
+    for finding in check_sources(sources, facts.status.applications):
+        if finding.subject not in explained or finding.severity is Severity.CRITICAL:
+            yield finding
+
     yield from check_volume_repositories(facts)
     yield from check_points(facts)
     yield from check_coverage(facts)

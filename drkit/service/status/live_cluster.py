@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
 from typing import NamedTuple
@@ -12,7 +12,9 @@ from drkit.cluster import lease
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.nodes.inventory import list_nodes
 from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.workloads.claims import node_names
 from drkit.common.errors import DrkitError, KubeUnreachable, NodeUnreachable, OtherCluster
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
@@ -22,9 +24,9 @@ from drkit.service.status.facts import Answer, ClusterHealth
 from drkit.service.status.findings import note, risk
 from drkit.service.status.leftovers import check_previous_volumes
 from drkit.service.status.model import NEW_STORAGE
-from drkit.sources.inventory.record import last_inventory
-from drkit.sources.inventory.run import list_given_storage
-from drkit.sources.inventory.storage import read_storage
+from drkit.sources.inventory.record import InventoryRecord, last_inventory
+from drkit.sources.inventory.run import list_given_storage, pinned_directory
+from drkit.sources.inventory.storage import ClusterStorage, read_storage
 from drkit.target.gate.admission_policy import read_gate
 
 _HEALTH_LIMITS = replace(FAIL_FAST_LIMITS, connect_seconds=2.5)
@@ -92,9 +94,9 @@ def _read_health(api: KubeApi) -> ClusterHealth:
 
 def _read_findings(api: KubeApi, config: Config) -> tuple[Finding, ...]:
     try:
-        return (*_check_gate(api), *list_pauses(api), *_check_new_storage(api, config), *check_previous_volumes(api))
+        return (*_check_gate(api), *list_pauses(api), *_check_storage(api, config), *check_previous_volumes(api))
     except DrkitError as error:
-        _log.info("not looking for a closed gate, paused deployments or new storage: %s", error.message)
+        _log.info("not looking for a closed gate, paused deployments or changed storage: %s", error.message)
         return ()
 
 
@@ -110,14 +112,35 @@ def _check_gate(api: KubeApi) -> Iterator[Finding]:
         yield risk("gate", gate.describe(), gate.next_command)
 
 
-def _check_new_storage(api: KubeApi, config: Config) -> Iterator[Finding]:
-    """Yield a risk for storage that no backup has seen yet. Its files may be much older than the last backup."""
+def _check_storage(api: KubeApi, config: Config) -> Iterator[Finding]:
+    """Yield the risks that show in a comparison with what the last backup has found."""
     record = last_inventory(config).read()
     if record is None:
         return
 
-    new_storage = [ref for ref in list_given_storage(read_storage(api)) if ref not in record.given_storage]
+    storage = read_storage(api)
+    yield from _check_new_storage(storage, record)
+    yield from _check_lost_volumes(storage, record, node_names(list_nodes(api)))
+
+
+def _check_new_storage(storage: ClusterStorage, record: InventoryRecord) -> Iterator[Finding]:
+    """Yield a risk for storage that no backup has seen yet. Its files may be much older than the last backup."""
+    new_storage = [ref for ref in list_given_storage(storage) if ref not in record.given_storage]
 
     if new_storage:
         names = join_truncated([f"{ref.name} in {ref.namespace}" for ref in new_storage], _MAX_NAMES)
         yield risk(NEW_STORAGE, f"in use since the last backup, and perhaps with older files: {names}", "drkit backup")
+
+
+def _check_lost_volumes(
+    storage: ClusterStorage, record: InventoryRecord, node_by_hostname: Mapping[str, str]
+) -> Iterator[Finding]:
+    """Yield a risk for each volume whose node was deleted. The remaining nodes may all be ready."""
+    existing = {*node_by_hostname, *node_by_hostname.values()}
+
+    for claim in record.volumes:
+        directory = pinned_directory(storage, claim)
+        if directory and directory.node and directory.node not in existing:
+            message = f"the volume {claim} is on {directory.node}, which is no longer a node of the cluster"
+            hint = f"drkit undo volumes/{claim}  # restores it on another node"
+            yield risk(f"source/volumes/{claim}", message, hint)

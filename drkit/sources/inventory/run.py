@@ -127,7 +127,7 @@ def _local_directories(inventory: Inventory, machines: Sequence[NodeView]) -> It
     by_name |= {machine.name: machine for machine in machines}
 
     for volume in inventory.volumes:
-        place = volume.host or _pinned_directory(inventory.storage, volume.ref)
+        place = volume.host or pinned_directory(inventory.storage, volume.ref)
         needs_api = volume.options.hooks or volume.options.stop
         if not (place and place.node in by_name and volume.is_backed_up) or needs_api:
             continue
@@ -144,7 +144,8 @@ def _local_directories(inventory: Inventory, machines: Sequence[NodeView]) -> It
         yield volume.ref, directory
 
 
-def _pinned_directory(storage: ClusterStorage, claim: Ref) -> HostDirectory | None:
+def pinned_directory(storage: ClusterStorage, claim: Ref) -> HostDirectory | None:
+    """Return where a claim has its files on a node's disk; None if it is unbound, or if the kubelet mounts it."""
     with suppress(SourceFailed):  # the backup of the volume reports why it has no directory
         if location := locate_volume(claim, storage.claims, storage.volumes):
             return HostDirectory(node=location.node, path=location.path, is_pinned=True)
