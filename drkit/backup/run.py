@@ -104,7 +104,7 @@ def backup(site: Site, request: BackupRequest, reporter: Reporter) -> BackupRepo
     for expiry in check_expiry(site.config.cluster, SystemClock().now()):
         reporter.warn(f"{expiry.message}: {expiry.hint}")
 
-    discovery = start_discovery(site.config, wait_for_api=True)
+    discovery = start_discovery(site.config, report_wait=reporter.note)
     if not request.scope and enroll_new_nodes(discovery, reporter):
         discovery = start_discovery(site.config)
 

@@ -139,7 +139,13 @@ class BorgVault:
     """A Borg repository, local or over SSH. Several threads may read from it at a time, one may write."""
 
     def __init__(
-        self, name: str, repository: borg_command.Repository, passphrase: str, *, alternative: str = "", cluster: str = ""
+        self,
+        name: str,
+        repository: borg_command.Repository,
+        passphrase: str,
+        *,
+        alternative: str = "",
+        cluster: str = "",
     ) -> None:
         """Open no connection yet. ``cluster`` names the setup, if this is one of the vaults in its ``drkit.yaml``."""
         self.name = name

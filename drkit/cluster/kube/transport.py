@@ -366,7 +366,9 @@ class HttpTransport:
 
 def _failure_reason(error: Exception) -> str:
     """Return one line about an error of urllib3 or of a socket."""
-    if error.args and not isinstance(error, OSError):  # the first argument of an OSError is only its number
+    if isinstance(error, NewConnectionError) and error.__cause__:  # its own text repeats the address
+        message = str(error.__cause__)
+    elif error.args and not isinstance(error, OSError):  # the first argument of an OSError is only its number
         message = str(error.args[0])
     else:
         message = str(error)

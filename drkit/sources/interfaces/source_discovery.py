@@ -71,8 +71,12 @@ class DiscoveryCall:
         return self.api
 
 
-def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryCall:
-    """Connect to the configured cluster, and list its nodes. ``wait_for_api`` bridges a restart of the API server."""
+def start_discovery(config: Config, *, report_wait: Callable[[str], None] | None = None) -> DiscoveryCall:
+    """Connect to the configured cluster, and list its nodes.
+
+    Args:
+        report_wait: if given, a restart of the API server is bridged. It gets the reason for each pause.
+    """
     cluster = config.cluster
     if not cluster.is_configured:
         return DiscoveryCall(config)
@@ -81,9 +85,9 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
     from drkit.cluster.nodes import inventory  # noqa: PLC0415 - slow to import
 
     api = connect_cluster(cluster)
-    if api is not None and wait_for_api and outage(RESTART_SECONDS).seconds:  # 0 with DRKIT_RETRY_SECONDS=0
+    if api is not None and report_wait and outage(RESTART_SECONDS).seconds:  # 0 with DRKIT_RETRY_SECONDS=0
         with suppress(SourceFailed):  # such as KubeUnreachable, which each source that needs the API reports later
-            retry(partial(api.get, "/version"), while_unreachable(RESTART_SECONDS))
+            retry(partial(api.get, "/version"), while_unreachable(RESTART_SECONDS), report=report_wait)
 
     machines = inventory.cluster_machines(cluster, api)
     nodes = tuple(inventory.connect_machine(cluster, machine) for machine in machines)

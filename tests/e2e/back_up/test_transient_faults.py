@@ -86,8 +86,11 @@ def test_discovery_waits_for_the_api_server(world: EveryKind, retry_clock: Retry
     api.fail("", times=10**6, status=503, headers={"Retry-After": "0"})
     retry_clock.after(RESTART, api.faults.clear)
 
-    discovery = start_discovery(world.site.config.model_copy(update={"cluster": cluster}), wait_for_api=True)
+    notes: list[str] = []
+    discovery = start_discovery(world.site.config.model_copy(update={"cluster": cluster}), report_wait=notes.append)
+
     assert [node.name for node in discovery.nodes] == ["k3s-w1"]
+    assert notes[0].endswith("retrying in 1 s")
 
 
 def test_postgres_that_is_down_at_the_start(world: EveryKind, retry_clock: RetryClock, postgres: LabPostgres) -> None:

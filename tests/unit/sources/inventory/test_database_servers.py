@@ -27,7 +27,7 @@ from drkit.sources.inventory.server_processes import _SCRIPT, Container, find_se
 from drkit.sources.inventory.time_limit import run_with_time_limit
 from drkit.sources.kinds import report_inventory
 from drkit.vault.points.applications import Protection, uncovered_volumes
-from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, running_pod
+from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, protections, running_pod
 
 CONTAINER_ID = "a" * 64
 
@@ -92,6 +92,24 @@ def test_database_that_ends_with_its_pod_is_not_covered(program: str, path: str,
 
     reasons = [item.reason for item in shop.data if item.protection is Protection.NOT_COVERED]
     assert reasons == ([f"{path} is in no claim, and is lost with its pod"] if is_risk else [])
+
+
+@pytest.mark.parametrize(("owner", "protection"), [("StatefulSet/db", "dump"), ("StatefulSet/locked", "not covered")])
+def test_server_whose_claim_is_mounted_beside_its_data_is_named(
+    monkeypatch: pytest.MonkeyPatch, owner: str, protection: str
+) -> None:
+    def try_dump(*_: object) -> None:
+        if owner.endswith("locked"):
+            raise SourceFailed("cannot log in")
+
+    monkeypatch.setattr(database_servers, "ask_roles", lambda *_: [Role.PRIMARY])
+    monkeypatch.setattr(database_servers, "try_dump", try_dump)
+    pod = running_pod("shop/db-0", pod_spec("data"), owner, container_id=CONTAINER_ID)
+
+    found = protections(with_process("postgres", pod, claim("shop/data"), place="directory /var/lib/postgresql/18"))
+
+    _kind, _, name = owner.partition("/")
+    assert found[f"shop/{name}"] == f"{protection}: /var/lib/postgresql/18 is in no claim, and is lost with its pod"
 
 
 def test_node_reports_the_sqlite_databases_that_are_open_for_writing(tmp_path: Path) -> None:
