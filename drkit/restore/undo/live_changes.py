@@ -39,6 +39,7 @@ from drkit.common.errors import (
     SourceFailed,
     VerificationFailed,
 )
+from drkit.common.progress import Reporter
 from drkit.common.values import Ref
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import with_readable_sources
@@ -229,7 +230,7 @@ class LiveData:
             causes = error.errors if isinstance(error, BackupFailed) else {}
             raise _refuse_unsaved(context, error.message, selectors, causes, error.hint) from error
 
-        entries, errors = self._read_back(outcome)
+        entries, errors = self._read_back(outcome, context.reporter)
         if failed := [selector for selector in selectors if _source_of(selector) not in entries]:
             reason = f"the backup of {', '.join(sorted(names - entries.keys()))} failed"
             raise _refuse_unsaved(context, reason, failed, errors)
@@ -237,7 +238,7 @@ class LiveData:
         context.shared(SavedState).entries |= entries
         self._announce(context, outcome.descriptor.id, selectors)
 
-    def _read_back(self, outcome: BackupOutcome) -> tuple[dict[str, SourceEntry], dict[str, DrkitError]]:
+    def _read_back(self, outcome: BackupOutcome, reporter: Reporter) -> tuple[dict[str, SourceEntry], dict[str, DrkitError]]:
         """Return an intact archive of each source that has one, and the errors. Both are by the name of the source.
 
         A new archive may share a damaged chunk with an older one. Of a volume, the step reads back only the files that
@@ -257,6 +258,7 @@ class LiveData:
                     stream_archive(self._site.vaults[entry.vault], entry, discard)
                 intact[entry.name] = entry
             except VerificationFailed as error:
+                reporter.warn(f"{entry.name}: {error.message} ({error.hint})")
                 errors[entry.name] = error
 
         return intact, errors

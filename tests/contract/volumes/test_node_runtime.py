@@ -110,6 +110,13 @@ def test_noexec_mounts_are_passed_over_or_named(cache: Path, ensure: Ensure) -> 
         assert ensure() == other / VERSION
 
 
+def test_missing_sudo_is_not_reported_as_a_full_disk(cache: Path, node_host: BorgServer, tmp_path: Path) -> None:
+    node = NodeWithPrograms(node_host, tmp_path / "bin", id="echo 1000", mkdir="exit 1")
+
+    with closing(node), pytest.raises(SourceFailed, match="the SSH user cannot become root"):
+        runtime.ensure_python(node)
+
+
 def test_archive_that_changed_on_its_way_is_not_unpacked(cache: Path, node_host: BorgServer, tmp_path: Path) -> None:
     node = NodeWithPrograms(node_host, tmp_path / "bin", cat='/bin/cat "$@"; echo')
 

@@ -14,7 +14,7 @@ import pytest
 from drkit.backup.create_point import create_point
 from drkit.cluster.kube.api import Object
 from drkit.common.clock import SystemClock
-from drkit.common.errors import BackupFailed, NoSuchPoint, RestoreFailed
+from drkit.common.errors import BackupFailed, NoSuchPoint, RestoreFailed, VerificationFailed
 from drkit.common.progress import PlainReporter, capture_log
 from drkit.common.values import Ref
 from drkit.restore.extract_files import extract
@@ -22,6 +22,7 @@ from drkit.sources.volumes import steps
 from drkit.steps.request import RestoreRequest
 from tests.support import ROOT
 from tests.support.stages import variants
+from tests.support.vault import borg_segments
 from tests.support.volume_site import SOURCE, VOLUMES, VolumeSite, contents, create_unusual_files, snapshot
 
 pytestmark = pytest.mark.slow
@@ -69,6 +70,18 @@ def test_each_command_reports_the_same_size(site: VolumeSite, capsys: pytest.Cap
 
     sizes = re.findall(rf"(?:{SOURCE}|verifying|extracting): done in \S+ s, (.*)", capsys.readouterr().err)
     assert sizes == ["5.0 MB"] * 4
+
+
+def test_extracting_a_damaged_file_fails_and_writes_nothing(site: VolumeSite) -> None:
+    (site.root / "video").write_bytes(os.urandom(1_000_000))
+    site.back_up()
+    (repository,) = site.directory.glob("*-volumes/*")
+    max(borg_segments.chunks(repository), key=lambda chunk: len(chunk.entry)).flip_bit()
+
+    with pytest.raises(VerificationFailed, match="video could not be extracted"):
+        extract(site.site, RestoreRequest(only=(SOURCE,), paths=("video",)), site.directory / "out", PlainReporter())
+
+    assert not list((site.directory / "out").iterdir())
 
 
 def test_extracting_a_missing_path_names_the_point_that_has_it(site: VolumeSite) -> None:

@@ -25,6 +25,7 @@ from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import start_server
 from tests.support.processes import descendants, find_descendant, is_alive
 from tests.support.site import Site, finish
+from tests.support.vault import borg_segments
 
 pytestmark = pytest.mark.slow
 
@@ -290,3 +291,19 @@ def test_uninstall_leaves_a_running_undo_alone(shop: Site) -> None:
 
     assert finish(undo).status == 0
     assert query(shop) == "good"
+
+
+def test_database_stays_if_its_save_shares_a_damaged_chunk(shop: Site) -> None:
+    (good,) = shop.points()
+    query(shop, "create table orders as select gen_random_uuid() from generate_series(1, 500000)")
+    shop.run("backup")
+
+    # The first and the last chunk of a dump differ each time.
+    _first, shared, *_ = (chunk for chunk in borg_segments.chunks(shop.vault) if len(chunk.entry) > 100_000)
+    shared.flip_bit()
+
+    refusal = shop.run(*UNDO, "--point", good["id"], expect=16).err
+
+    assert re.search(r"warning: database/shop: .* is damaged.*runbook verification-failed", refusal, re.DOTALL)
+    assert "cannot save the current state, so it was not changed" in refusal
+    assert (query(shop), query(shop, "select count(*) from orders")) == ("oops", 500000)

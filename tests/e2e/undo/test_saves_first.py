@@ -186,7 +186,6 @@ def test_write_after_the_save_is_saved_too(wiki: LiveWiki, monkeypatch: pytest.M
     wiki.write("good")
 
 
-@pytest.mark.hours
 def test_file_is_not_deleted_while_its_save_shares_a_damaged_chunk(wiki: LiveWiki) -> None:
     video = wiki.page.with_name("video")
     content = os.urandom(1_000_000)
