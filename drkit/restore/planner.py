@@ -68,6 +68,7 @@ def build_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SU
     findings = [
         *selector.gaps,
         *PlanCode.WARNING.findings(*selection.warnings),
+        *PlanCode.WARNING.findings(*_describe_unused_takes(request, [*selection.requested, *used])),
         *selection.passed_over,
         *PlanCode.WARNING.findings(*describe_mismatches(selector.backups, request, used)),
         *plan.findings,
@@ -86,6 +87,12 @@ def build_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SU
         findings += _judge_choice(selector.backups, plan, choice, is_omitted=True)
 
     return plan.replace(sources=planned_sources(used), findings=tuple(findings))
+
+
+def _describe_unused_takes(request: RestoreRequest, choices: Iterable[SelectedSource]) -> list[str]:
+    names = {choice.source.name for choice in choices}
+    unused = [source for source, _point in request.take if source not in names]
+    return [f"--take {source} has no effect, because this command does not restore that" for source in unused]
 
 
 def empty_plan(config: Config, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:

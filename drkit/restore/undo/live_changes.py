@@ -238,7 +238,9 @@ class LiveData:
         context.shared(SavedState).entries |= entries
         self._announce(context, outcome.descriptor.id, selectors)
 
-    def _read_back(self, outcome: BackupOutcome, reporter: Reporter) -> tuple[dict[str, SourceEntry], dict[str, DrkitError]]:
+    def _read_back(
+        self, outcome: BackupOutcome, reporter: Reporter
+    ) -> tuple[dict[str, SourceEntry], dict[str, DrkitError]]:
         """Return an intact archive of each source that has one, and the errors. Both are by the name of the source.
 
         A new archive may share a damaged chunk with an older one. Of a volume, the step reads back only the files that

@@ -174,7 +174,7 @@ def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreReque
     at_its_time = _with_full_names(backups, request.replace(point=LATEST, at=point.created), point)
     implied_sources = set(at_its_time.only) - set(request.only)
     if implied_sources.issubset(stored):
-        return request.replace(only=at_its_time.only)
+        return request.replace(only=_without_unused_prefixes(at_its_time.only, stored) or request.only)
 
     # Otherwise the request selects by that time, and only the named objects and files are tied to the point.
     return at_its_time.replace(take=tuple((name, point.id) for name in sources_with_items(request)))
@@ -196,8 +196,10 @@ def _with_full_names(backups: Backups, request: RestoreRequest, last_seen: Point
     below_prefixes = [choice for choice in everything if is_selected(choice.source, prefixes)]
     names = _names_not_removed_by(backups, below_prefixes, last_seen)
 
-    # A prefix stays beside its names, for the sources that only a recovery from the WAL finds.
-    only = tuple(dict.fromkeys((*_without_unused_prefixes(request.only, names), *names)))
+    # A prefix stays beside its names. It selects the sources that only a recovery from the WAL finds, and lets the
+    # planner name the removed ones.
+    known = [choice.source.name for choice in below_prefixes]
+    only = tuple(dict.fromkeys((*_without_unused_prefixes(request.only, known), *names)))
     return request.replace(only=only or request.only)
 
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from drkit.cluster import lease
+from drkit.cluster.kube import restorable
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
@@ -120,6 +121,7 @@ def _check_storage(api: KubeApi, config: Config) -> Iterator[Finding]:
 
     storage = read_storage(api)
     yield from _check_new_storage(storage, record)
+    yield from _check_deleted_claims(storage, record)
     yield from _check_lost_volumes(storage, record, node_names(list_nodes(api)))
 
 
@@ -130,6 +132,15 @@ def _check_new_storage(storage: ClusterStorage, record: InventoryRecord) -> Iter
     if new_storage:
         names = join_truncated([f"{ref.name} in {ref.namespace}" for ref in new_storage], _MAX_NAMES)
         yield risk(NEW_STORAGE, f"in use since the last backup, and perhaps with older files: {names}", "drkit backup")
+
+
+def _check_deleted_claims(storage: ClusterStorage, record: InventoryRecord) -> Iterator[Finding]:
+    """Yield a risk for each deleted claim that only its pod still holds. Its application seems healthy."""
+    for claim in record.volumes:
+        if restorable.is_being_deleted(storage.claims.get(claim)):
+            message = f"the claim {claim} is being deleted, and will be gone when its pod stops"
+            hint = f"drkit undo manifests/{claim.namespace}/PersistentVolumeClaim/{claim.name}  # keeps its data"
+            yield risk(f"claim/{claim}", message, hint)
 
 
 def _check_lost_volumes(

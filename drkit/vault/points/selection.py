@@ -261,11 +261,14 @@ def _apply_selectors(
     if not (candidates or omitted) and scope is _Scope.UP_TO_A_TIME:
         raise NoSuchPoint(f"no backup {scope.value}", _TIMES_HINT)
 
+    selected = tuple(choice for choice in candidates if is_selected(choice.source, only))
+
     for selector in only:
-        if not any(matches_selector(choice.source, selector) for choice in candidates):
+        # One part of a request may have only removed sources. The caller then reports them as omitted.
+        known = [*candidates, *omitted] if selected and selector.endswith("/") else candidates
+        if not any(matches_selector(choice.source, selector) for choice in known):
             raise _unmatched_error(selector, scope, candidates, omitted)
 
-    selected = tuple(choice for choice in candidates if is_selected(choice.source, only))
     if not selected:
         hint = _TIMES_HINT if scope is _Scope.UP_TO_A_TIME else "create one: drkit backup"
         raise NoSuchPoint(f"no backup {scope.value}", hint)

@@ -48,3 +48,15 @@ def test_volume_on_a_deleted_node_needs_an_undo_and_no_backup() -> None:
     (finding,) = [finding for finding in status.findings if finding.subject == "source/volumes/shop/data"]
     assert finding.message == "the volume shop/data is on w2, which is no longer a node of the cluster"
     assert finding.hint.startswith("drkit undo volumes/shop/data")
+
+
+def test_deleted_claim_that_a_pod_still_holds_is_a_risk() -> None:
+    held = claim("shop/data")
+    call = discovery(held)
+    record_inventory(call)
+    held["metadata"]["deletionTimestamp"] = "2026-03-01T12:00:00Z"
+
+    (finding,) = _check_storage(discovery(held).require_api("the test"), call.config)
+
+    assert finding.message == "the claim shop/data is being deleted, and will be gone when its pod stops"
+    assert finding.hint.startswith("drkit undo manifests/shop/PersistentVolumeClaim/data")
