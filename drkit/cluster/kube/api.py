@@ -24,6 +24,7 @@ FIELD_MANAGER = "drkit"
 """The name under which the API server records the fields that drkit sets."""
 RBAC_DIRECTORY: Final = Path(__file__).parent.parent
 """Where the ``rbac*.yaml`` files are installed, so that a hint works from any directory."""
+FULL_ETCD_HINT: Final = "to make room: drkit restore runbook audit/etcd"
 
 GATE_NAME: Final = "drkit-gate"
 """The admission policy, and its binding, with which a restore keeps pods from starting."""

@@ -23,7 +23,7 @@ from urllib3 import HTTPResponse
 from urllib3.exceptions import HTTPError
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import FIELD_MANAGER, Discovery, Object, Resource, rbac_hint
+from drkit.cluster.kube.api import FIELD_MANAGER, FULL_ETCD_HINT, Discovery, Object, Resource, rbac_hint
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT, ApiAccess
 from drkit.cluster.kube.pod_exec import WebSocketProcess, execute
 from drkit.cluster.kube.ssh_tunnel import SshTransport
@@ -59,6 +59,7 @@ _HINTS: Final[dict[int, str]] = {
     HTTPStatus.UNAUTHORIZED: UNAUTHORIZED_HINT,
     HTTPStatus.FORBIDDEN: rbac_hint("rbac.yaml"),
 }
+_FULL_ETCD: Final = "mvcc: database space exceeded"
 
 DISCOVERY_ACCEPT: Final = (
     "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList, "
@@ -344,7 +345,7 @@ class HttpApi:
         return error_type(
             response.status,
             f"the API at {self.server} returned {response.status} for {_without_query(path)}: {reason}",
-            _HINTS.get(response.status, ""),
+            FULL_ETCD_HINT if _FULL_ETCD in message else _HINTS.get(response.status, ""),
             server_message=" ".join(message.split())[:_MAX_MESSAGE_LENGTH],
             causes=causes,
             reason=reason,

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from drkit.cluster.k3s import API_PORT, K3sSettings
+from drkit.cluster.kube.api import FULL_ETCD_HINT
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.datastore_type import K3sServerInspection, require_bootstrap_key
 from drkit.cluster.nodes.runtime import ensure_python
@@ -272,7 +273,11 @@ def copy_etcd_snapshot(incoming: DatabaseInput, write: Write, size: int, server:
         raise SourceFailed(f"the snapshot has {size} bytes on the node, but {reader.size} were received")
     require_bootstrap_key(fingerprint.bootstrap, server)
 
-    return {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
+    details = {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
+    if details.pop("has_alarm"):
+        details["gaps"] = {"alarm": f"etcd has an alarm such as NOSPACE, and refuses all writes; {FULL_ETCD_HINT}"}
+
+    return details
 
 
 class _CountingReader:

@@ -25,6 +25,8 @@ BOOTSTRAP = b"/bootstrap/"
 _TRAILER_BYTES = 32
 _KEY_BUCKET = b"key"
 """The bucket with the keys, by revision (server/storage/schema/bucket.go)."""
+_ALARM_BUCKET = b"alarm"
+"""Has a key for each active alarm (server/storage/schema/alarm.go)."""
 _REVISION_BYTES = 17
 """Eight bytes, "_", eight bytes; a tombstone adds "t" (server/storage/mvcc/revision.go)."""
 _TOMBSTONE_BYTES = _REVISION_BYTES + 1
@@ -48,6 +50,7 @@ class EtcdFingerprint:
         hash: the CRC-32C of all buckets, in hex.
         size: the database size in bytes.
         bootstrap: the keys of k3s's bootstrap data, each named after a hash of the token that decrypts it.
+        has_alarm: etcd refuses all writes, because it has reached its quota or found damage.
     """
 
     revision: int
@@ -56,6 +59,7 @@ class EtcdFingerprint:
     size: int
     sha256: str
     bootstrap: tuple[str, ...]
+    has_alarm: bool
 
 
 def fingerprint_snapshot(source: DatabaseInput) -> EtcdFingerprint:
@@ -185,12 +189,15 @@ def _summarize(reader: bbolt.BboltReader, revisions: _Revisions, digest: str) ->
     total = bbolt.Crc32c()
     keys: set[int] = set()
     revision = 0
+    has_alarm = False
 
     for bucket in reader.buckets():
         total = total.combine(bbolt.crc32c(bucket.name)).combine(bucket.content)
         if bucket.name == _KEY_BUCKET and bucket.count:
             keys = revisions.live_keys(bucket.pages)
             revision = revisions.newest[bucket.pages[-1]]
+        if bucket.name == _ALARM_BUCKET:
+            has_alarm = bucket.count > 0
 
     bootstrap_keys = [name for key_hash, name in revisions.bootstrap.items() if key_hash in keys]
 
@@ -201,4 +208,5 @@ def _summarize(reader: bbolt.BboltReader, revisions: _Revisions, digest: str) ->
         size=reader.size,
         sha256=digest,
         bootstrap=tuple(sorted(bootstrap_keys)),
+        has_alarm=has_alarm,
     )

@@ -64,6 +64,14 @@ def test_snapshot_status_is_independent_of_page_layout(
     assert fingerprint.size == len(content)
 
 
+@pytest.mark.parametrize(("alarms", "has_alarm"), [([], False), ([(b"\x08\x01\x10\x01", b"")], True)])
+def test_alarm_is_noticed(alarms: Pairs, *, has_alarm: bool) -> None:
+    buckets = {b"alarm": alarms, b"key": key_bucket([(b"/registry/a", False, b"v")])}
+    content = database(buckets, Layout(), Random(7))  # noqa: S311 - a layout, not a secret
+
+    assert etcd_snapshot.fingerprint_snapshot(io.BytesIO(snapshot(content))).has_alarm is has_alarm
+
+
 def test_empty_entry_of_a_bumped_revision_is_no_damage() -> None:
     keys = [*key_bucket([(b"/registry/a", False, b"v")]), (revision(10**9), b"")]
     content = database({b"key": keys}, Layout(), Random(7))  # noqa: S311 - a layout, not a secret
