@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object, get_if_exists
-from drkit.common.errors import UsageError
+from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.progress import PlainReporter
 from drkit.restore.prepare import prepare
 from drkit.restore.report_output import format_result
@@ -23,7 +23,7 @@ from drkit.sources.objects.restore.steps import RestoreOwners
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
-from tests.support.lab.live_wiki import CNPG, WIKI, LiveWiki, definition, live_wiki
+from tests.support.lab.live_wiki import CNPG, DEPLOYMENTS, WIKI, LiveWiki, definition, live_wiki
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -228,3 +228,22 @@ def test_deleted_definition_comes_back_with_its_objects_and_their_secrets(wiki: 
         "create CustomResourceDefinition certificates.example.org",
         *created,
     }
+
+
+@pytest.mark.hours
+def test_namespace_whose_only_volume_is_gone_is_not_called_restored(wiki: LiveWiki) -> None:
+    good = wiki.back_up(*ALL_KINDS, "topology")
+    wiki.api.delete(f"{DEPLOYMENTS}/web")
+    wiki.api.delete(f"{WIKI}/persistentvolumeclaims/pages")
+    until(lambda: get_if_exists(wiki.api, f"{WIKI}/persistentvolumeclaims/pages") is None)
+    wiki.back_up(*ALL_KINDS, "topology")
+
+    with pytest.raises(PreflightFailed, match="volumes/wiki/pages shrank") as refusal:
+        undo(wiki, "wiki")
+    assert f"--take volumes/wiki/pages={good}" in refusal.value.hint
+
+    undo(wiki, "wiki", take=(("volumes/wiki/pages", good),))
+    assert wiki.page.exists()
+
+    elsewhere = RestoreRequest(only=("wiki/configmap/settings",), take=(("volumes/wiki/pages", good),))
+    assert "has no effect" in str(undo_run.preview_undo(wiki.site, elsewhere, PlainReporter()).warnings)
