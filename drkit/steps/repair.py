@@ -86,6 +86,8 @@ class Repair(Value):
     data: LostData = LostData()
     stranded: tuple[str, ...] = ()
     """The workloads that select only lost nodes. Empty if the API server does not work."""
+    last_error: str = ""
+    """The last fatal error of k3s on the ``kept_server``."""
 
     @property
     def lost(self) -> list[ExaminedNode]:
@@ -107,6 +109,18 @@ class Repair(Value):
         ready_first = sorted(servers, key=lambda node: node.condition is not NodeCondition.READY)
 
         return None if self.damage is Damage.DATASTORE else ready_first[0]
+
+    @property
+    def kept_server(self) -> ExaminedNode | None:
+        """The only k3s server, if its machine lives and its datastore is restored."""
+        servers = (node for node in self.survivors if node.role == "server")
+
+        return next(servers, None) if self.damage is Damage.DATASTORE else None
+
+    @property
+    def needs_api(self) -> bool:
+        """Whether the repair brings the API server back by changing the datastore."""
+        return self.damage in {Damage.DATASTORE, Damage.QUORUM}
 
     @property
     def has_api(self) -> bool:

@@ -45,8 +45,7 @@ from drkit.target.machines import machine_step_id
 
 def choose_target(config: Config, request: RestoreRequest, repair: Repair) -> str:
     """Return the target whose provider fences the lost nodes and supplies their replacements."""
-    keeps_server = repair.damage is Damage.DATASTORE and any(node.role == "server" for node in repair.survivors)
-    if keeps_server or repair.damage is Damage.STOPPED:
+    if repair.kept_server or repair.damage is Damage.STOPPED:
         return LIVE_TARGET
 
     return request.target or next(iter(config.rebuild_targets), LIVE_TARGET)
@@ -141,7 +140,6 @@ def _prepare(
 ) -> dict[PlannedMachine, str]:
     """Add the steps after which k3s may start on each machine, and return their ids."""
     add = partial(draft.add, RestorePhase.NODES)
-    kept_servers = [node for node in repair.survivors if node.role == "server" and repair.damage is Damage.DATASTORE]
 
     draft.machines = list(new_machines)
     file_sources = {machine: choose_file_source(draft, machine) for machine in draft.machines}
@@ -159,7 +157,7 @@ def _prepare(
         plan_the_rest(draft, file_sources)
         prepared = prepare_machines(draft, file_sources)
 
-    for server in kept_servers:
+    if server := repair.kept_server:
         machine = PlannedMachine(name=server.name, role="server", old_node=server.name)
         draft.machines = [machine]
         kept = add(KeepServer(machine=machine), *fenced)

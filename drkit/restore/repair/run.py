@@ -1,7 +1,7 @@
 """Propose a repair, and carry out its plan. ``drkit.setup.adoption.finish_repair`` then loads the data and backs up.
 
 A repair is *unfinished* from its first step until that backup. Any later ``drkit restore`` without a target continues
-it, unless the user names other nodes.
+it, unless the user names other nodes, or what it would replace has recovered in time.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -27,11 +27,12 @@ from drkit.restore.open_backups import Backups
 from drkit.restore.planner import planned_sources
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.rebuild.node_setups import DATASTORE
-from drkit.restore.rebuild.node_steps import RestoreDatastore
-from drkit.restore.repair.examine import diagnose, examine_cluster, find_stranded
+from drkit.restore.rebuild.node_steps import RestoreDatastore, StartApi
+from drkit.restore.repair.examine import ClusterState, diagnose, examine_cluster, find_stranded
+from drkit.restore.repair.failing_server import examine_failing_server
 from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
 from drkit.restore.repair.newer_state import saving_workers
-from drkit.restore.repair.node_steps import KeepServer, RemoveNodes
+from drkit.restore.repair.node_steps import HoldLostData, RemoveNodes, ResetQuorum
 from drkit.restore.repair.plan import choose_target, plan_repair
 from drkit.restore.report import RestoreReport
 from drkit.restore.request_checks import get_target
@@ -42,7 +43,8 @@ from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.policies import Operation
 from drkit.steps.repair import REPAIR_JOURNALS, Damage, ExaminedNode, NodeCondition, Repair
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.restore_summaries import RestoreSummary
+from drkit.steps.restore_journal import RestoreHistory
+from drkit.steps.restore_summaries import RestoreSummary, restore_time
 from drkit.steps.survey import Survey
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.live_objects import MANIFESTS_SOURCE
@@ -55,6 +57,7 @@ _CLUSTER_KINDS = ("topology", "server-files", "datastore")
 _DATA_KINDS = ("volumes", "command", "database")
 _HOURS_PER_MONTH = 730
 _STARTING_SECONDS = 60.0
+_CHANGE_DATASTORE = (RestoreDatastore, ResetQuorum, StartApi, HoldLostData, RemoveNodes)
 
 
 class RepairProposal(Value):
@@ -86,6 +89,9 @@ def propose_repair(backups: Backups, request: RestoreRequest) -> RepairProposal:
         repair = diagnose(examined, request.nodes, datastore)
         if repair is None:
             return RepairProposal(nodes=examined.nodes)
+
+        if server := repair.kept_server:
+            repair = repair.replace(last_error=examine_failing_server(config.cluster, server))
 
         # Later backups know little of the lost nodes, and may take their data for removed.
         before_loss = request.replace(at=_end_of_complete_backups(backups, newest, repair.lost))
@@ -186,8 +192,9 @@ def _describe_actions(plan: RestorePlan, repair: Repair) -> Iterator[str]:
 
     if repair.damage is Damage.QUORUM and repair.server:
         yield f"reset etcd on {repair.server.name}, from its own data"
-    if plan.steps_of(KeepServer):
-        yield "set the present datastore aside; if journalctl -u k3s shows another cause, such as a full disk, fix that"
+    if repair.kept_server:
+        log = f"its last error ({repair.last_error})" if repair.last_error else "journalctl -u k3s"
+        yield f"set the present datastore aside; if {log} has another cause, fix that instead"
     if plan.steps_of(RestoreDatastore):
         yield "save the files on the workers, restore the datastore, and let the workers rejoin with their data"
 
@@ -234,19 +241,58 @@ def require_still_broken(backups: Backups, plan: RestorePlan) -> None:
     lost = {node.name for node in repair.lost}
 
     def find_returned() -> list[str]:
-        with ExitStack() as stack:
-            context = backups.context(plan, stack)
-            examined = examine_cluster(backups.config, context.topology, stack)
-
-        returned = [node.name for node in examined.nodes if node.name in lost and not node.is_lost]
-        is_api_back = examined.api is not None and repair.damage in {Damage.DATASTORE, Damage.QUORUM}
-        return ["the API server"] if is_api_back else returned
+        examined = _examine_again(backups, plan)
+        if _is_api_back(repair, examined):
+            return ["the API server"]
+        return [node.name for node in examined.nodes if node.name in lost and not node.is_lost]
 
     with backups.reporter.task("looking at the nodes again"):
-        returned = poll(find_returned, seconds=_STARTING_SECONDS if plan.steps_of(KeepServer) else 0, interval=5)
+        returned = poll(find_returned, seconds=_STARTING_SECONDS if repair.kept_server else 0, interval=5)
 
     if returned:
         raise PreflightFailed(f"{', '.join(returned)} is back, so nothing was changed", "run `drkit restore` again")
+
+
+def _examine_again(backups: Backups, plan: RestorePlan) -> ClusterState:
+    with ExitStack() as stack:
+        return examine_cluster(backups.config, backups.context(plan, stack).topology, stack)
+
+
+def _is_api_back(repair: Repair, examined: ClusterState) -> bool:
+    return examined.api is not None and repair.needs_api
+
+
+def find_recovered(backups: Backups, history: RestoreHistory) -> list[str]:
+    """Return what an interrupted repair would replace, although it has worked since. Such a repair is obsolete.
+
+    Once the repair has begun to change the datastore, what works may be its own result, and it has to be finished.
+    """
+    plan = history.plan
+    repair = plan.survey.repair
+    has_changed_datastore = any(isinstance(step, _CHANGE_DATASTORE) and step.id in history.steps for step in plan.steps)
+    if repair is None or plan.request.nodes or has_changed_datastore:
+        return []
+
+    replaced = {f"server-files/{node.name}": node.name for node in repair.lost}
+    if repair.needs_api:
+        replaced[DATASTORE] = "the API server"
+
+    # It may have failed again by now, but a backup has reached it in between.
+    started = restore_time(history.restore_id)
+    newest = _choose(backups, RestoreRequest(), _CLUSTER_KINDS, with_removed=True)
+    backed_up = [source for source, choice in newest.items() if started and choice.point.created > started]
+    if recovered := [replaced[source] for source in backed_up if source in replaced]:
+        return recovered
+
+    with backups.reporter.task("looking at the nodes"):
+        examined = _examine_again(backups, plan)
+
+    if _is_api_back(repair, examined):
+        return ["the API server"]
+
+    # A machine that only answers may be the replacement.
+    ready = {node.name for node in examined.nodes if node.condition is NodeCondition.READY}
+    return [node.name for node in repair.lost if node.name in ready]
 
 
 def run_repair(site: Site, backups: Backups, plan: RestorePlan, *, resumed: str = "") -> RestoreReport:

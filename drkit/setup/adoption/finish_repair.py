@@ -23,11 +23,13 @@ from drkit.config import loader
 from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import LIVE_TARGET, Server
-from drkit.restore.open_backups import open_backups
+from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.previous_runs import find_resumable, read_previous, read_restore
 from drkit.restore.rebuild.new_machines import list_machines, write_host_keys
+from drkit.restore.rebuild.node_steps import RestoreDatastore
 from drkit.restore.repair.run import (
     RepairProposal,
+    find_recovered,
     find_unfinished_repair,
     last_finished_repair,
     propose_repair,
@@ -79,7 +81,7 @@ def repair_cluster(
         ClusterIsLost: no node is left.
     """
     backups = open_backups(site, request, reporter)
-    unfinished = None if request.nodes else find_unfinished_repair(site.config)
+    unfinished = None if request.nodes else _find_repair_to_continue(backups)
 
     if unfinished:
         proposal = _proposal_to_continue(unfinished, request)
@@ -111,13 +113,40 @@ def repair_cluster(
     return RepairResult(proposal=proposal, nodes=build_report(history.plan, history), data=data, protection=protection)
 
 
+def _find_repair_to_continue(backups: Backups) -> RestoreSummary | None:
+    """Return the unfinished repair. One that has become obsolete is given up."""
+    unfinished = find_unfinished_repair(backups.config)
+    if unfinished is None:
+        return None
+
+    history = read_restore(unfinished.path)
+    recovered = find_recovered(backups, history)
+    if not recovered:
+        return unfinished
+
+    backups.reporter.note(
+        f"giving up the interrupted repair {history.restore_id}: {', '.join(recovered)} has recovered"
+    )
+    created = [machine.server.name for machine in CreatedMachine.all_of(history).values()]
+    if created and history.plan.request.replace_servers:
+        backups.reporter.warn(f"delete the machines that it has created, at your provider: {', '.join(created)}")
+
+    last_finished_repair(backups.config).write(history.restore_id)
+    return None
+
+
 def _proposal_to_continue(unfinished: RestoreSummary, request: RestoreRequest) -> RepairProposal:
     plan = read_restore(unfinished.path).plan
     assert plan.survey.repair is not None  # noqa: S101 - only repairs have these journals
 
+    pending = [step for step in plan.steps_of(RestoreDatastore) if step.id not in unfinished.completed_steps]
+
     return RepairProposal(
         nodes=plan.survey.repair.nodes,
         actions=(f"continue the interrupted repair {unfinished.restore_id}",),
+        losses=tuple(
+            f"the changes to Kubernetes objects since backup {plan.point_of(step.source)}" for step in pending
+        ),
         plan=plan.replace(request=plan.request.resumed_with(request)),
     )
 

@@ -12,6 +12,7 @@ from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, configure, kill_at
 from tests.support.runbooks import guide
 from tests.support.site import Site
+from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
@@ -20,6 +21,7 @@ pytestmark = pytest.mark.slow
 ONLY_CONTROL_PLANE = {**FIRST_SERVER, "node-taint": ["control-plane=true:NoSchedule"]}
 NEW_APPLICATION = SHOP.replace("shop", "blog")
 READ_ORDERS = f"cat {STORAGE}/*_shop_data/orders"
+ETCD_FILE = "/var/lib/rancher/k3s/server/db/etcd/member/snap/db"
 
 
 def test_worker_and_control_plane_are_replaced_one_after_the_other(owner: Site, network: HollowNetwork) -> None:
@@ -88,8 +90,7 @@ def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site,
     server.run("systemctl stop k3s")
     assert repair(owner)["proposal"]["actions"] == ["start k3s on server"]
 
-    database = "/var/lib/rancher/k3s/server/db/etcd/member/snap/db"
-    server.run(f"systemctl stop k3s; echo garbage >{database}; systemctl start --no-block k3s")
+    server.run(f"systemctl stop k3s; echo garbage >{ETCD_FILE}; systemctl start --no-block k3s")
     without_api = owner.run("backup", "--json", expect=3).json()["point"]["sources"]
     statuses = {source["name"]: source["status"] for source in without_api}
     assert statuses["volumes/shop/data"] == "ok"
@@ -99,6 +100,82 @@ def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site,
     server.run(AWAIT_SHOP)
     assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
     assert server.run("cat /var/lib/rancher/k3s/server-before-*/etcd/member/snap/db") == "garbage\n"
+
+
+@pytest.mark.hours
+def test_intact_datastore_is_not_replaced(owner: Site, network: HollowNetwork) -> None:
+    server, _worker = start_shop(owner, network)
+    configure(owner, spares=[])
+    owner.run("backup")
+
+    def refusal_after(mistake: str, correction: str) -> str:
+        server.run(f"systemctl stop k3s; {mistake}; systemctl start --no-block k3s")
+        refusal = owner.run("restore", "--confirm=k3s", expect=16).err
+        server.run(f"systemctl stop k3s; {correction}")
+        return refusal
+
+    settings = "/etc/rancher/k3s/config.yaml"
+    assert "invalid YAML" in refusal_after(f"cp {settings} /good; echo ': : [' >>{settings}", f"cp /good {settings}")
+
+    data = "/var/lib/rancher/k3s"
+    unmounted = f"mv {data} {data}.away; ln -s /mnt/disk/k3s {data}"
+    assert "is not a readable directory" in refusal_after(unmounted, f"rm {data}; mv {data}.away {data}")
+
+    # The machine stays reachable, as it would through its public address.
+    old = server.address
+    renumbered = f"ip address del {old}/24 dev eth0; ip address add 10.9.0.250/24 dev eth0"
+    renumbered += f"; ip route add local {old} dev lo"
+    assert f"no longer has the address {old}" in refusal_after(f"echo garbage >{ETCD_FILE}; {renumbered}", "true")
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize("fails_again", [False, True])
+def test_interrupted_repair_is_given_up_once_the_server_has_recovered(
+    owner: Site, network: HollowNetwork, *, fails_again: bool
+) -> None:
+    server, _worker = start_shop(owner, network)
+    configure(owner, spares=[])
+    owner.run("backup")
+    server.run("k3s kubectl create configmap newer")
+
+    drop_in = "/etc/rancher/k3s/config.yaml.d/typo.yaml"
+    server.run(f"systemctl stop k3s; install -D /dev/stdin {drop_in}", "datastore-endpoint: typo://\n")
+    server.run("systemctl start --no-block k3s")
+    until(lambda: "its last error (" in owner.run("restore", expect=2).err)
+
+    # The owner finds that cause only after the first step has failed.
+    data = "/var/lib/rancher/k3s"
+    server.run(f"mount --bind -o ro {data} {data}")
+    assert "drkit restore --resume" in owner.run("restore", "--confirm=k3s", expect=1).err
+    assert "you lose:" in owner.run("restore", expect=2).err
+    server.run(f"umount {data}; rm {drop_in}; systemctl start k3s; {AWAIT_SHOP}")
+
+    if fails_again:
+        owner.run("backup")
+        server.run("systemctl stop k3s")
+
+    assert "the API server has recovered" in owner.run("restore", "--resume", "--confirm=k3s").err
+    assert "newer" in server.objects("configmaps")
+
+
+@pytest.mark.hours
+def test_full_etcd_is_named(owner: Site, network: HollowNetwork) -> None:
+    server = network.boot("server")
+    server.start_k3s({**FIRST_SERVER, "etcd-arg": ["quota-backend-bytes=20000000"]})
+    until(lambda: server.objects("nodes --selector=node-role.kubernetes.io/control-plane"))
+    (owner.path / "kubeconfig").write_text(server.kubeconfig())
+    configure(owner, spares=[])
+    server.run("k3s kubectl create configmap settings --from-literal=theme=light")
+    owner.run("backup")
+
+    server.run("""
+        k3s kubectl delete configmap settings
+        head -c 900000 /dev/urandom >/tmp/large
+        for number in $(seq 50); do k3s kubectl create configmap large-$number --from-file=/tmp/large || break; done""")
+
+    assert "etcd has an alarm" in owner.run("backup").err
+    assert "etcd has an alarm" in owner.run("status", "--json", expect=None).out
+    assert "runbook audit/etcd" in owner.run("undo", "default/configmap/settings", "--confirm=k3s", expect=3).err
 
 
 @pytest.mark.hours
