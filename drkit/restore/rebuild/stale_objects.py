@@ -36,16 +36,14 @@ from drkit.cluster.kube.resources import (
     SECRETS,
     STATEFUL_SETS,
     VOLUMES,
-    WORKLOADS,
     describe_object,
     path_of,
 )
 from drkit.cluster.kube.restorable import RESTORE_RECORD, provisioner, strip_generated_fields
 from drkit.cluster.kube.restore_record import REHEARSAL_KEY, RESTORE_RECORD_PATH, build_restore_record
 from drkit.cluster.views.base import api_resource
-from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.workloads.claims import affinity_hostnames
-from drkit.cluster.workloads.pod_specs import controller_identity, pod_spec
+from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.values import Ref
 from drkit.restore.rebuild.lost_claims import LostClaim, describe_claims
 from drkit.sources.objects.restore.adapt_volumes import for_local_path, is_on_node_disk, move_static_volume
@@ -67,7 +65,7 @@ CLEANUP_KINDS = (
     LEASES,
     ATTACHMENTS,
     CSI_NODES,
-    *WORKLOADS,
+    STATEFUL_SETS,
 )
 
 _NODE_PASSWORD_SUFFIX = ".node-password.k3s"  # noqa: S105 - not a secret
@@ -137,7 +135,6 @@ def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan
     )
     warnings = (
         *_warn_of_bare_pods(objects[PODS], request),
-        *_warn_of_pinned_workloads(objects, request),
         *_warn_of_static_volumes(objects[VOLUMES], request),
     )
 
@@ -345,18 +342,6 @@ def _warn_of_bare_pods(pods: Iterable[Object], request: CleanupRequest) -> Itera
         node = fields.text(pod, "spec", "nodeName")
         if node and _predates_backup(pod, request) and not is_managed and not has_ended:
             yield f"{describe_object(PODS, pod)} was lost with node {node} and has no controller: apply it again"
-
-
-def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[str]:
-    if not request.nodes:
-        return
-
-    for kind in WORKLOADS:
-        for workload in objects[kind]:
-            selector = pod_spec(workload).get("nodeSelector") or {}
-            node = selector.get(HOSTNAME_LABEL)
-            if node and node not in request.nodes and controller_identity(workload) is None:
-                yield f"{describe_object(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
 
 
 def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:

@@ -11,12 +11,12 @@ import pytest
 from drkit.cluster import k3s
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.client import connect
-from drkit.cluster.kube.resources import PODS, WORKLOADS
+from drkit.cluster.kube.resources import PODS
 from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import KubeUnreachable, RestoreFailed, TargetNotEmpty
 from drkit.restore.rebuild import stale_objects
 from drkit.restore.rebuild.node_setups import NodeSetups, WriteNodeFiles
-from drkit.restore.rebuild.node_steps import RemoveStaleObjects, RestoreDatastore
+from drkit.restore.rebuild.node_steps import RestoreDatastore
 from drkit.restore.waiting_pods import report_waiting_pods
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedSource
@@ -128,23 +128,6 @@ def test_unreachable_api_does_not_hide_the_error_of_a_step() -> None:
     runner.share(AdminApi, diagnostic_api=unreachable)
     with pytest.raises(RestoreFailed, match="no primary"):
         run_step(runner, 0, times_out=True)
-
-
-def test_workload_pinned_to_a_missing_node_is_reported(api: MemoryApi) -> None:
-    api.put(NAMESPACES, {"metadata": {"name": "kube-system", "creationTimestamp": "2020-01-01T00:00:00Z"}})
-    for node in ("s0", MACHINE.name):
-        spec = {"template": {"spec": {"nodeSelector": {"kubernetes.io/hostname": node}}}}
-        metadata = {"namespace": "shop", "name": f"on-{node}"}
-        api.put(
-            WORKLOADS[0],
-            {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec},
-        )
-    runner = StepRunner(PLAN, [source("datastore", ended="2026-03-01T00:00:00Z")], api=connect(api.access))
-    runner.add_machine(MACHINE, NEW_NODE, None)
-    runner.run(RemoveStaleObjects())
-    assert runner.texts("warning") == [
-        "Deployment shop/on-s0 is pinned to the missing node s0: change its nodeSelector"
-    ]
 
 
 def test_datastore_endpoint_can_be_changed_before_a_retry(tmp_path: Path) -> None:

@@ -154,17 +154,6 @@ def test_lost_volumes_and_unmanaged_pods_are_reported() -> None:
     assert [volume.claim for volume in everything.lost] == ["db-1", "files"]
 
 
-def test_workload_pinned_to_an_old_node_is_reported() -> None:
-    pod = {"spec": {"nodeSelector": {"kubernetes.io/hostname": "w1"}}}
-    bound = make_object(DEPLOYMENTS, "bound", spec={"template": pod})
-    request = CleanupRequest("restore-1", REQUEST.backup_time, nodes=frozenset({"new1"}))
-    (warning,) = plan_cleanup(by_kind(bound), request).warnings
-    assert warning.startswith("Deployment app/bound is pinned to the missing node w1")
-    assert not plan_cleanup(
-        by_kind(bound), CleanupRequest("restore-1", REQUEST.backup_time, nodes=frozenset({"w1"}))
-    ).warnings
-
-
 def test_lost_claim_is_recorded_and_recreated_unbound() -> None:
     operations = plan_cleanup(by_kind(*OBJECTS), SKIP_DB_CLAIM).operations
     _, record, recreate = (operation for operation in operations if operation.verb == "apply")
