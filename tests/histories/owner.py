@@ -109,7 +109,10 @@ class Owner:
             if isinstance(chosen, Words):
                 command = self.run(*chosen.words, after=command)
             else:
+                before = self.observe()
                 self._kubectl(*chosen)
+                self._report(self.judge.judge_hint(before, self.observe()))
+
                 command = self.run(*command.words.words, after=command)
 
         return command

@@ -18,6 +18,7 @@ from drkit.sources.inventory.server_processes import find_server_processes
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedChange
 from drkit.target.cluster_nodes import connect_target_node
+from drkit.target.gate.held_claims import command_to_keep, find_held_claims
 from drkit.target.live_objects import LiveObjects
 
 
@@ -41,11 +42,18 @@ def check_ephemeral_databases(context: RestoreContext, changes: Sequence[Planned
             raise PreflightFailed(
                 f"this undo would end a pod, and destroy data that it cannot save: {loss}",
                 "to keep that data, first move it into a claim\n"
-                "if you do not need it, stop the pod yourself:"
-                f" kubectl scale -n {workload.namespace} {ending[workload].name.lower()} --replicas=0",
+                f"if you do not need it: {_command_to_give_up(context, ending[workload])}",
             )
 
         yield PlannedChange(f"not saved, and lost for good: {loss}", is_warning=True)
+
+
+def _command_to_give_up(context: RestoreContext, workload: Ref) -> str:
+    """Return a command that ends the workload's pods, and loses nothing else. A deleted claim would go with them."""
+    if held := find_held_claims(context.shared(LiveObjects), [workload.namespace]):
+        return f"{command_to_keep(held)} --no-save"
+
+    return f"kubectl scale -n {workload.namespace} {workload.name.lower()} --replicas=0"
 
 
 def _entirely_dumped(context: RestoreContext) -> set[Ref]:

@@ -29,6 +29,7 @@ from drkit.sources.inventory.record import InventoryRecord, last_inventory
 from drkit.sources.inventory.run import list_given_storage, pinned_directory
 from drkit.sources.inventory.storage import ClusterStorage, read_storage
 from drkit.target.gate.admission_policy import read_gate
+from drkit.target.gate.held_claims import command_to_keep
 
 _HEALTH_LIMITS = replace(FAIL_FAST_LIMITS, connect_seconds=2.5)
 """One lost packet, which TCP repeats after a second, must not look like a dead cluster."""
@@ -139,8 +140,7 @@ def _check_deleted_claims(storage: ClusterStorage, record: InventoryRecord) -> I
     for claim in record.volumes:
         if restorable.is_being_deleted(storage.claims.get(claim)):
             message = f"the claim {claim} is being deleted, and will be gone when its pod stops"
-            hint = f"drkit undo manifests/{claim.namespace}/PersistentVolumeClaim/{claim.name}  # keeps its data"
-            yield risk(f"claim/{claim}", message, hint)
+            yield risk(f"claim/{claim}", message, f"{command_to_keep([claim])}  # keeps its data")
 
 
 def _check_lost_volumes(

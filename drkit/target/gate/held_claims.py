@@ -7,7 +7,7 @@ Kubernetes removes such a claim when its last pod has ended. The next pod then c
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import list_if_served
@@ -22,20 +22,25 @@ from drkit.target.live_objects import MANIFESTS_SOURCE, LiveObjects
 
 def require_no_held_claims(context: RestoreContext, namespaces: Collection[str]) -> None:
     """Raise ``PreflightFailed`` if a pod in these namespaces holds a deleted claim that the plan does not keep."""
-    held = _find_held_claims(context.shared(LiveObjects), namespaces)
-    selectors = [f"{MANIFESTS_SOURCE}/{claim.namespace}/PersistentVolumeClaim/{claim.name}" for claim in held]
+    held = find_held_claims(context.shared(LiveObjects), namespaces)
 
     for claim, volume in held.items():
         is_kept = context.survey.data_of(f"volumes/{claim}").old_volume == volume
         if not is_kept:
             raise PreflightFailed(
                 f"the claim {claim} is being deleted, and would be gone if its pod were stopped",
-                f"to keep the claim and its data, first run: {shlex.join(['drkit', 'undo', *selectors])}\n"
+                f"to keep the claim and its data, first run: {command_to_keep(held)}\n"
                 "if you do not need its data, first stop that pod yourself",
             )
 
 
-def _find_held_claims(live: LiveObjects, namespaces: Collection[str]) -> dict[Ref, str]:
+def command_to_keep(claims: Iterable[Ref]) -> str:
+    """Return the undo that creates deleted claims again, with the volumes that they have now."""
+    selectors = [f"{MANIFESTS_SOURCE}/{claim.namespace}/PersistentVolumeClaim/{claim.name}" for claim in claims]
+    return shlex.join(["drkit", "undo", *selectors])
+
+
+def find_held_claims(live: LiveObjects, namespaces: Collection[str]) -> dict[Ref, str]:
     """Return the name of each such claim's volume. The pods of a deleted namespace stop in any case."""
     claims = [claim for claim in list_if_served(live.api, CLAIMS) if fields.namespace(claim) in namespaces]
     deleted = {claim_key(claim): claim for claim in claims if restorable.is_being_deleted(claim)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -49,6 +50,7 @@ class Judge:
 
     def judge(self, command: Command) -> list[Violation]:
         """Return the promises that a command has broken."""
+        command = _without_databases_given_up(command)
         points = self.vaults.points(command.config)
         saved = [entry for point in points if point.id in command.saved_points for entry in point.entries]
         sealed = [entry for point in points if point.id in command.sealed_points for entry in point.entries]
@@ -91,6 +93,15 @@ class Judge:
             if not any(volume.contains(item) for volume in empty):
                 difference = _compare(before.items.get(item, _NOTHING), now.items.get(item, _NOTHING))
                 yield Violation(Promise.AS_ASKED, application_in(item.name), f"after the revert, {item} {difference}")
+
+    def judge_hint(self, before: State, after: State) -> Iterator[Violation]:
+        """Yield each volume whose files were destroyed by a command of kubectl that drkit has suggested."""
+        self.checked["hinted kubectl commands"] += 1
+
+        for volume in before.volumes:
+            if lost := _NOTHING.union(*before.files_of(volume).values()) - after.values:
+                description = f"the hint has destroyed {_examples(lost)} in {volume.name}"
+                yield Violation(Promise.SAVED, application_in(volume.name), description)
 
     def judge_keys(self, opened_before: Mapping[str, set[str]], opened: Mapping[str, set[str]]) -> Iterator[Violation]:
         """Yield a violation for each stored recovery key that has lost points. Both arguments have the ids by key."""
@@ -272,6 +283,22 @@ def _compare_volume(command: Command, selector: Selector, past: State, volume: V
         found = _without_streams(live.get(file, _NOTHING))
         if selector.selects_file(file) and found not in map(_without_streams, allowed):
             yield f"{file} in {volume.name} {_compare(allowed[0], found)}"
+
+
+def _without_databases_given_up(command: Command) -> Command:
+    """Leave out the files in containers that drkit has named as lost for good, by their application and their path."""
+    if "--no-save" not in command.words:
+        return command
+
+    named = re.findall(r"lost for good: SQLite in (app\d+)/\S+ (\S+)", command.output)
+
+    def is_named(item: Item) -> bool:
+        return any(item.name.startswith(f"/{application}/") and item.name.endswith(path) for application, path in named)
+
+    def without_named(state: State) -> State:
+        return replace(state, items={item: values for item, values in state.items.items() if not is_named(item)})
+
+    return replace(command, before=without_named(command.before), after=without_named(command.after))
 
 
 def _keeps_survivor(command: Command, backed_up: Volume, volume: Volume) -> bool:
