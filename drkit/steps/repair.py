@@ -86,8 +86,6 @@ class Repair(Value):
     data: LostData = LostData()
     stranded: tuple[str, ...] = ()
     """The workloads that select only lost nodes. Empty if the API server does not work."""
-    last_error: str = ""
-    """The last fatal error of k3s on the ``kept_server``."""
 
     @property
     def lost(self) -> list[ExaminedNode]:

@@ -23,6 +23,7 @@ from drkit.cluster.workloads.cluster_pods import ClusterPods, split_workload, wo
 from drkit.common import process
 from drkit.common.errors import (
     ConfigurationError,
+    DrkitError,
     NodeUnreachable,
     OtherCluster,
     PreflightFailed,
@@ -66,6 +67,8 @@ class ClusterState:
 
     nodes: tuple[ExaminedNode, ...]
     api: KubeApi | None
+    api_error: DrkitError | None = None
+    """Why the last k3s server that runs had no usable API."""
 
 
 def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack) -> ClusterState:
@@ -79,9 +82,17 @@ def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack)
     recorded = [node for node in recorded_nodes(topology) if not node_pools.is_autoscaled(node.name, pools)]
     known = {node.name: node for node in _log_in(cluster, inventory.merge_members(cluster.servers, recorded))}
 
-    for server in known.values():
-        if server.role == "server" and (answer := _list_nodes(cluster, server, stack)):
-            api, listed = answer
+    running = [node for node in known.values() if node.role == "server" and node.condition is NodeCondition.RUNNING]
+    api_error = None
+
+    for server in running:
+        try:
+            api = _connect_api(cluster, server, stack)
+            listed = inventory.list_nodes(api)
+        except (SourceFailed, RestoreFailed, OtherCluster) as error:
+            _log.info("the API server on %s does not work: %s", server.name, error.message)
+            api_error = error
+        else:
             return ClusterState(nodes=_combine(cluster, known, listed, read_fenced_nodes(api)), api=api)
 
     if _answers_to_kubeconfig(cluster):
@@ -90,7 +101,7 @@ def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack)
             "check the firewall, the SSH key and AllowTcpForwarding on the k3s servers: drkit setup check",
         )
 
-    return ClusterState(nodes=tuple(known.values()), api=None)
+    return ClusterState(nodes=tuple(known.values()), api=None, api_error=api_error)
 
 
 def _answers_to_kubeconfig(cluster: ClusterConfig) -> bool:
@@ -141,19 +152,12 @@ def ask_systemd(cluster: ClusterConfig, node: ExaminedNode) -> NodeCondition:
     return _CONDITIONS.get(result.stdout.decode(errors="replace").strip(), NodeCondition.RUNNING)
 
 
-def _list_nodes(cluster: ClusterConfig, server: ExaminedNode, stack: ExitStack) -> tuple[KubeApi, list[Object]] | None:
-    """Return None if a k3s server has no working API. One that has lost its datastore starts as another cluster."""
-    if server.condition is not NodeCondition.RUNNING:
-        return None
+def _connect_api(cluster: ClusterConfig, server: ExaminedNode, stack: ExitStack) -> KubeApi:
+    """Return a client that raises ``OtherCluster`` if k3s has lost its datastore, and so has started as a new one."""
+    connection = stack.enter_context(connect_examined(cluster, server))
+    access, _tunnel = open_api_access(ApiMachine(connection, server.address, KUBECONFIG), stack)
 
-    try:
-        connection = stack.enter_context(connect_examined(cluster, server))
-        access, _tunnel = open_api_access(ApiMachine(connection, server.address, KUBECONFIG), stack)
-        api = bound_to(cluster, connect(access, FAIL_FAST_LIMITS))
-        return api, inventory.list_nodes(api)
-    except (SourceFailed, RestoreFailed, OtherCluster) as error:
-        _log.info("the API server on %s does not work: %s", server.name, error.message)
-        return None
+    return bound_to(cluster, connect(access, FAIL_FAST_LIMITS))
 
 
 def _combine(
@@ -278,7 +282,7 @@ def _find_damage(
     raise PreflightFailed(
         f"k3s runs on {', '.join(node.name for node in surviving_servers)}, but the cluster has no working datastore",
         "find the reason with journalctl -u k3s on those nodes\n"
-        "to give up a k3s server: drkit restore --node NAME\n"
+        "to give up each k3s server whose data is damaged: drkit backup; drkit restore --node NAME\n"
         "to give up all nodes: drkit restore --to new-cluster --switch-off",
     )
 

@@ -1,11 +1,15 @@
-"""Find out why the only k3s server has no API.
+"""Find out whether the datastore is at fault if a k3s server has no API.
 
-An older datastore loses changes, and helps only if the present one is at fault.
+Many faults keep k3s from running, such as an expired certificate or another token. An older datastore loses changes,
+and fixes none of them. So drkit replaces a datastore only if k3s reports damage, or if the user accepts the loss.
 """
+
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_output
-from drkit.common.errors import PreflightFailed, SourceFailed
+from drkit.common.errors import DrkitError, OtherCluster, PreflightFailed, SourceFailed
 from drkit.common.text_format import shorten
 from drkit.config.sections import ClusterConfig
 from drkit.sources.volumes.claim_access import VolumeDirectory
@@ -15,25 +19,72 @@ from drkit.target.machines import connect_examined
 
 _MIN_FREE_BYTES = 64 * 1024**2
 """The size of one file of etcd's write-ahead log, which it allocates in advance."""
-_MAX_ERROR_CHARACTERS = 300
-_LAST_ERROR_SCRIPT = """
-journalctl --unit k3s --lines 1000 --no-pager --output=cat | grep -E 'level=fatal|^Error: |^panic: ' | tail -n 1
-"""
+_MAX_LINE_CHARACTERS = 300
+
+_FATAL_ERRORS = ("level=fatal", "^Error: ", "^panic: ")
+_DAMAGE_ERRORS = (
+    "database disk image is malformed",  # SQLite
+    "file is not a database",
+    "invalid database",  # bbolt
+    "file size too small",
+    "failed to get all reachable pages",
+    "wal(pb)?: crc mismatch",  # etcd
+    "failed to recover v3 backend",
+)
+
+# systemd starts k3s again every five seconds, so an error that still matters is recent.
+_FIND_IN_LOG = 'journalctl --unit k3s --since=-2min --no-pager --output=cat | grep -E -e "$1" | tail -n 1'
 
 
-def examine_failing_server(cluster: ClusterConfig, server: ExaminedNode) -> str:
-    """Return the last fatal error in the log of k3s, or an empty string.
+def require_replaceable_datastore(
+    cluster: ClusterConfig, server: ExaminedNode, api_error: DrkitError | None, *, allow_data_loss: bool
+) -> None:
+    """Raise ``PreflightFailed`` unless an older datastore may help the only k3s server.
 
-    Raises:
-        PreflightFailed: its configuration, its disk or its address keeps k3s from running.
+    Args:
+        api_error: why drkit could not use its API.
     """
+    with _examining(cluster, server) as node:
+        _require_usable_disk(node, read_k3s_settings(node).data_directory)
+        _require_same_address(node, server)
+
+        if allow_data_loss or _find_in_log(node, _DAMAGE_ERRORS):
+            return
+        last_error = _find_in_log(node, _FATAL_ERRORS)
+
+    if isinstance(api_error, OtherCluster):
+        raise PreflightFailed(
+            f"k3s on {server.name} now runs another cluster; nothing was changed",
+            "if you have reinstalled it, get the data back into that cluster: drkit restore --kubeconfig FILE\n"
+            "if only its datastore was deleted, set the new one aside: drkit restore --allow-data-loss",
+        )
+
+    reason = last_error or (api_error.message if api_error else "its API server does not answer")
+    raise PreflightFailed(
+        f"k3s on {server.name} does not work, but does not report a damaged datastore; nothing was changed: {reason}",
+        "read journalctl -u k3s there, fix the cause, and restart k3s, which also renews its certificates\n"
+        f"to get its configuration and its token from the backup: drkit extract server-files/{server.name}\n"
+        "to restore the datastore all the same, and lose its newer changes: drkit restore --allow-data-loss",
+    )
+
+
+def require_undamaged_datastore(cluster: ClusterConfig, server: ExaminedNode) -> None:
+    """Raise ``PreflightFailed`` if the member from which etcd would be reset reports damage."""
+    with _examining(cluster, server) as node:
+        damage = _find_in_log(node, _DAMAGE_ERRORS)
+
+    if damage:
+        raise PreflightFailed(
+            f"etcd would be reset from {server.name}, whose own data is damaged; nothing was changed: {damage}",
+            f"keep another k3s server, or give up this one too: --node {server.name}",
+        )
+
+
+@contextmanager
+def _examining(cluster: ClusterConfig, server: ExaminedNode) -> Iterator[Node]:
     try:
         with connect_examined(cluster, server) as node:
-            settings = read_k3s_settings(node)
-            _require_usable_disk(node, settings.data_directory)
-            _require_same_address(node, server)
-
-            last_error = read_output(node, ["sh", "-c", _LAST_ERROR_SCRIPT])
+            yield node
     except SourceFailed as error:
         raise PreflightFailed(
             f"the datastore of {server.name} may be intact, so nothing was changed: {error.message}",
@@ -42,7 +93,11 @@ def examine_failing_server(cluster: ClusterConfig, server: ExaminedNode) -> str:
             f"to give up that machine and its newer data: drkit restore --node {server.name}",
         ) from error
 
-    return shorten(last_error.decode(errors="replace").strip(), _MAX_ERROR_CHARACTERS)
+
+def _find_in_log(node: Node, patterns: tuple[str, ...]) -> str:
+    """Return the last recent line of k3s that matches a pattern, or an empty string."""
+    line = read_output(node, ["sh", "-c", _FIND_IN_LOG, "sh", "|".join(patterns)])
+    return shorten(line.decode(errors="replace").strip(), _MAX_LINE_CHARACTERS)
 
 
 def _require_usable_disk(node: Node, data_directory: str) -> None:

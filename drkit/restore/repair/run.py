@@ -29,7 +29,7 @@ from drkit.restore.previous_runs import read_previous
 from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.rebuild.node_steps import RestoreDatastore, StartApi
 from drkit.restore.repair.examine import ClusterState, diagnose, examine_cluster, find_stranded
-from drkit.restore.repair.failing_server import examine_failing_server
+from drkit.restore.repair.failing_server import require_replaceable_datastore, require_undamaged_datastore
 from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
 from drkit.restore.repair.newer_state import saving_workers
 from drkit.restore.repair.node_steps import HoldLostData, RemoveNodes, ResetQuorum
@@ -90,8 +90,12 @@ def propose_repair(backups: Backups, request: RestoreRequest) -> RepairProposal:
         if repair is None:
             return RepairProposal(nodes=examined.nodes)
 
-        if server := repair.kept_server:
-            repair = repair.replace(last_error=examine_failing_server(config.cluster, server))
+        if kept := repair.kept_server:
+            require_replaceable_datastore(
+                config.cluster, kept, examined.api_error, allow_data_loss=request.allow_data_loss
+            )
+        if repair.damage is Damage.QUORUM and repair.server:
+            require_undamaged_datastore(config.cluster, repair.server)
 
         # Later backups know little of the lost nodes, and may take their data for removed.
         before_loss = request.replace(at=_end_of_complete_backups(backups, newest, repair.lost))
@@ -193,8 +197,7 @@ def _describe_actions(plan: RestorePlan, repair: Repair) -> Iterator[str]:
     if repair.damage is Damage.QUORUM and repair.server:
         yield f"reset etcd on {repair.server.name}, from its own data"
     if repair.kept_server:
-        log = f"its last error ({repair.last_error})" if repair.last_error else "journalctl -u k3s"
-        yield f"set the present datastore aside; if {log} has another cause, fix that instead"
+        yield "set the present datastore aside"
     if plan.steps_of(RestoreDatastore):
         yield "save the files on the workers, restore the datastore, and let the workers rejoin with their data"
 

@@ -1,6 +1,7 @@
 """``drkit restore`` without a target, on hollow servers: only what is lost is replaced."""
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -121,6 +122,10 @@ def test_intact_datastore_is_not_replaced(owner: Site, network: HollowNetwork) -
     unmounted = f"mv {data} {data}.away; ln -s /mnt/disk/k3s {data}"
     assert "is not a readable directory" in refusal_after(unmounted, f"rm {data}; mv {data}.away {data}")
 
+    database = f"{data}/server/db"
+    server.run(f"mv {database} {database}.away; systemctl start k3s")
+    until(lambda: "now runs another cluster" in owner.run("restore", "--confirm=k3s", expect=16).err)
+
     # The machine stays reachable, as it would through its public address.
     old = server.address
     renumbered = f"ip address del {old}/24 dev eth0; ip address add 10.9.0.250/24 dev eth0"
@@ -141,12 +146,12 @@ def test_interrupted_repair_is_given_up_once_the_server_has_recovered(
     drop_in = "/etc/rancher/k3s/config.yaml.d/typo.yaml"
     server.run(f"systemctl stop k3s; install -D /dev/stdin {drop_in}", "datastore-endpoint: typo://\n")
     server.run("systemctl start --no-block k3s")
-    until(lambda: "its last error (" in owner.run("restore", expect=2).err)
+    until(lambda: re.search("does not report a damaged datastore.*level=fatal", owner.run("restore", expect=16).err))
 
-    # The owner finds that cause only after the first step has failed.
+    # The owner insists, and finds that cause only after the first step has failed.
     data = "/var/lib/rancher/k3s"
     server.run(f"mount --bind -o ro {data} {data}")
-    assert "drkit restore --resume" in owner.run("restore", "--confirm=k3s", expect=1).err
+    assert "drkit restore --resume" in owner.run("restore", "--confirm=k3s", "--allow-data-loss", expect=1).err
     assert "you lose:" in owner.run("restore", expect=2).err
     server.run(f"umount {data}; rm {drop_in}; systemctl start k3s; {AWAIT_SHOP}")
 
@@ -159,9 +164,28 @@ def test_interrupted_repair_is_given_up_once_the_server_has_recovered(
 
 
 @pytest.mark.hours
+def test_etcd_is_not_reset_from_a_damaged_member(owner: Site, network: HollowNetwork) -> None:
+    intact, damaged = (network.boot(name) for name in ("intact", "damaged"))
+    intact.start_k3s(FIRST_SERVER)
+    damaged.start_k3s({"server": f"https://{intact.address}:6443", "token": FIRST_SERVER["token"]})
+    until(lambda: len(intact.objects("nodes --selector=node-role.kubernetes.io/control-plane")) == 2)
+
+    (owner.path / "kubeconfig").write_text(intact.kubeconfig())
+    configure(owner, spares=[])
+    owner.run("backup")
+    damaged.run(f"systemctl stop k3s; echo garbage >{ETCD_FILE}; systemctl start --no-block k3s")
+
+    until(lambda: "whose own data is damaged" in owner.run("restore", "--node=intact", "--plan", expect=None).err)
+    assert "reset etcd on intact" in owner.run("restore", "--node=damaged", "--plan").out
+
+
+@pytest.mark.hours
 def test_full_etcd_is_named(owner: Site, network: HollowNetwork) -> None:
     server = network.boot("server")
-    server.start_k3s({**FIRST_SERVER, "etcd-arg": ["quota-backend-bytes=20000000"]})
+
+    # A controller that cannot renew its lease exits, and k3s would restart during the test.
+    no_leases = {name: ["leader-elect=false"] for name in ("kube-scheduler-arg", "kube-controller-manager-arg")}
+    server.start_k3s({**FIRST_SERVER, **no_leases, "etcd-arg": ["quota-backend-bytes=20000000"]})
     until(lambda: server.objects("nodes --selector=node-role.kubernetes.io/control-plane"))
     (owner.path / "kubeconfig").write_text(server.kubeconfig())
     configure(owner, spares=[])
