@@ -41,7 +41,7 @@ _VARINT_BITS = 7
 _MAX_VARINT_BYTES = 5
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class EtcdFingerprint:
     """The values by which a snapshot is verified.
 
