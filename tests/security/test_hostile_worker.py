@@ -35,6 +35,7 @@ from tests.support.volume_fixtures import (
     site,  # noqa: F401 - fixtures
 )
 from tests.support.volume_site import VolumeSite, contents
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - a test names the imported fixtures
 pytestmark = pytest.mark.slow
@@ -221,6 +222,7 @@ def test_pod_cannot_redirect_a_restore_to_the_node(relayed: VolumeSite, proxy: C
     for restore, directory in ((relayed.load, "swapped"), (relayed.merge, ".drkit-restore/files/swapped")):
 
         def swap(swapped: Path = relayed.root / directory) -> None:
+            until(swapped.is_dir)  # the data passes the proxy before the agent unpacks it
             swapped.rename(swapped.with_name("moved"))
             swapped.symlink_to(outside)
 

@@ -76,11 +76,12 @@ class CuttingProxy:
             while block := source.recv(_BLOCK):
                 if upstream is self._counts_upstream:
                     self._forwarded += len(block)
-                    if self.limit is not None and self._forwarded > self.limit and self.on_limit:
+                    is_at_limit = self.limit is not None and self._forwarded > self.limit
+
+                    if is_at_limit and self.on_limit:
                         self.limit = None
                         self.on_limit()
-
-                    if self.limit is not None and self._forwarded > self.limit:
+                    elif is_at_limit:
                         self.cuts += 1
                         if self._is_cut_once:
                             self.heal()
