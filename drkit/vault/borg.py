@@ -205,7 +205,7 @@ class BorgVault:
     @property
     def was_used(self) -> bool:
         """Whether this machine knows that the vault has had a repository, at this address or at an earlier one."""
-        return self.is_recorded or bool(self._last_url())
+        return self.is_recorded or bool(self._former_url())
 
     def linked_name(self, cluster: str, source: str) -> str:
         """Return the name of the repository beside this vault that holds one volume: 32 hexadecimal digits."""
@@ -279,12 +279,14 @@ class BorgVault:
             return missing_repository_error(self, error)
 
         return errors.NoRepository(
-            f"vault {self.name}: there are no backups at {self.repository.url}; they were at {self._last_url()}",
+            f"vault {self.name}: there are no backups at {self.repository.url}; they were at {self._former_url()}",
             f"correct vaults.{self.name}.url; to start again without them: drkit status accept replaced/{self.name}",
         )
 
-    def _last_url(self) -> str:
-        return "" if self._last_address is None else self._last_address.read()
+    def _former_url(self) -> str:
+        """Return where the vault was last, or an empty string if it has had no other address."""
+        url = "" if self._last_address is None else self._last_address.read()
+        return "" if url == self.repository.url else url
 
     def _require_repository(self) -> None:
         try:
