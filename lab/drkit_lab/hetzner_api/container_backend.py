@@ -154,7 +154,9 @@ class ContainerBackend:
             self._container(server_id).rename(container_name)
             self._container_names[server_id] = container_name
 
-    def readdress(self, server_id: int, address: str) -> bool:
+    def readdress(self, server_id: int, address: str, network_ids: tuple[int, ...]) -> bool:
+        del network_ids  # a lab has one network
+
         with _translate_docker_errors():
             network = self._engine.networks.get(self._lab.network)
             network.disconnect(self._container(server_id))

@@ -113,6 +113,19 @@ class FailedAction:
     times: int = 1
 
 
+@dataclass(frozen=True, kw_only=True)
+class FailedHost:
+    """How the API treats a Hetzner server whose host has failed. Each power action fails. Hetzner documents no answer.
+
+    Attributes:
+        is_locked: whether requests are refused with ``locked``. Otherwise their actions start, and end with an error.
+        blocks_changes: whether the server's other actions and its renaming fail too.
+    """
+
+    is_locked: bool = False
+    blocks_changes: bool = False
+
+
 @dataclass
 class RateLimit:
     """A project's budget of requests. The defaults are Hetzner's (docs.hetzner.cloud, "Rate Limiting"). Thread-safe.
@@ -155,6 +168,7 @@ class InjectedErrors:
         limits: the maximum number of resources in each collection, such as ``{"servers": 5}``.
         faults: errors of requests.
         failing: errors of the asynchronous actions that requests start.
+        failed_hosts: by the ID of the Hetzner server; see ``SimulatedProject.fail_host``.
         removals: when a type or image becomes unavailable (RFC 3339), by name.
         date: the simulated day, as ``YYYY-MM-DD``. The API changes that Hetzner has announced for this day or an
             earlier one are in force.
@@ -166,6 +180,7 @@ class InjectedErrors:
     limits: dict[str, int] = field(default_factory=dict)
     faults: list[RequestFault] = field(default_factory=list)
     failing: list[FailedAction] = field(default_factory=list)
+    failed_hosts: dict[int, FailedHost] = field(default_factory=dict)
     removals: dict[str, str] = field(default_factory=dict)
     date: str = "2026-12-01"
     rate_limit: RateLimit | None = None

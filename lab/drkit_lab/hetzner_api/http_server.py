@@ -385,6 +385,9 @@ def _create(project: SimulatedProject, collection: str, body: Document) -> Docum
 
 
 def _update_name_and_labels(project: SimulatedProject, collection: str, resource: Document, body: Document) -> None:
+    if collection == "servers" and project.host_error(resource["id"], "update_server"):
+        raise ErrorResponse(500, "service_error", "the server's host does not respond")
+
     labels = resource["labels"]
     if body.get("labels") is not None:
         labels = validate_labels(body["labels"])

@@ -26,6 +26,7 @@ from drkit.common.errors import DrkitError
 from drkit.target.providers.hetzner.project import selector_matches
 from drkit_lab.hetzner_api.error_responses import (
     ErrorResponse,
+    FailedHost,
     InjectedErrors,
     invalid_input,
     locked,
@@ -59,6 +60,9 @@ COLLECTIONS = {
 DEFAULT_PAGE_SIZE = 25
 _MAX_PAGE_SIZE = 50
 _FILTER_FIELDS = ("name", "status", "type", "architecture", "mode", "username")
+
+POWER_ACTIONS = {"poweron": "start_server", "poweroff": "stop_server", "reset": "reset_server"}
+"""The name of the action that each command starts."""
 
 _FIRST_ID = 1001
 _MAX_WORKERS = 8
@@ -177,8 +181,8 @@ class CloudBackend(Protocol):
         """Rename a Hetzner server without changing its hostname."""
         ...
 
-    def readdress(self, server_id: int, address: str) -> bool:
-        """Give a Hetzner server that is off a private address. Return whether that is now its public one too."""
+    def readdress(self, server_id: int, address: str, network_ids: tuple[int, ...]) -> bool:
+        """Give a Hetzner server that is off an address in these networks. Return whether that is its public one too."""
         ...
 
     def remove(self, server_id: int) -> None:
@@ -312,6 +316,9 @@ class SimulatedProject:
             # The time counts from now, so it includes the duration of the preceding action.
             seconds = 2 * self.injected.seconds
 
+        server_ids = [resource_id for kind, resource_id in resources if kind == "server"]
+        host_errors = [self.host_error(server_id, command) for server_id in server_ids]
+
         action = SimulatedAction(
             id=self.next_id(),
             command=command,
@@ -320,12 +327,36 @@ class SimulatedProject:
             work=work,
             effect=effect,
             after=after,
-            injected_error=self.injected.action_error(command),
+            injected_error=next(filter(None, host_errors), "") or self.injected.action_error(command),
         )
         self.actions[action.id] = action
 
         self.advance()
         return action
+
+    def fail_host(self, server_id: int, failure: FailedHost) -> None:
+        """Let the host of a Hetzner server fail. The server stops answering, but its status stays ``running``."""
+        self.injected.failed_hosts[server_id] = failure
+        self.backend.stop(server_id)
+
+    def recover_host(self, server_id: int) -> None:
+        """Revert ``fail_host``. The Hetzner server boots again."""
+        del self.injected.failed_hosts[server_id]
+        self.backend.start(server_id)
+
+    def host_error(self, server_id: int, command: str) -> str:
+        """Return the error code with which a command fails because of the server's host, or an empty string.
+
+        Raises:
+            ErrorResponse: the host has failed, and the server is locked.
+        """
+        failure = self.injected.failed_hosts.get(server_id)
+        if failure is None or not (failure.blocks_changes or command in POWER_ACTIONS.values()):
+            return ""
+
+        if failure.is_locked:
+            raise locked(f"server {server_id}")
+        return "action_failed"
 
     def require_unlocked(self, *resources: ResourceRef) -> None:
         """Raise ``ErrorResponse`` if an action is running on one of the resources."""

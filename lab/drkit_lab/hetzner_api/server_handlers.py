@@ -9,6 +9,7 @@ from typing import Any
 from drkit_lab.hetzner_api import product_catalog
 from drkit_lab.hetzner_api.error_responses import ErrorResponse, invalid_input
 from drkit_lab.hetzner_api.project_state import (
+    POWER_ACTIONS,
     BackendServerSpec,
     Document,
     ReservedAddresses,
@@ -20,8 +21,6 @@ _DEFAULT_LOCATION_ID = 1
 """The API chooses a location if the request has none."""
 _MAX_USER_DATA_BYTES = 32 * 1024
 _MAX_PLACEMENT_GROUP_SIZE = 10
-_POWER_ACTIONS = {"poweron": "start_server", "poweroff": "stop_server", "reset": "reset_server"}
-"""The name of the action that each command starts."""
 
 
 def create_server(project: SimulatedProject, body: Document) -> Document:
@@ -310,7 +309,7 @@ def start_power_action(project: SimulatedProject, server: Document, command: str
             project.backend.start(server_id)
 
     action = project.start_action(
-        _POWER_ACTIONS[command],
+        POWER_ACTIONS[command],
         ("server", server_id),
         work=switch_power,
         effect=lambda: server.update(status=final_status),
@@ -334,7 +333,7 @@ def attach_to_network(project: SimulatedProject, server: Document, body: Documen
         network["servers"].append(server["id"])
         server["private_net"].append({"network": network["id"], "ip": address, "alias_ips": [], "mac_address": ""})
 
-    return _change_address(project, server, "attach_to_network", address, attach)
+    return _change_address(project, server, "attach_to_network", address, (network["id"],), attach)
 
 
 def detach_from_network(project: SimulatedProject, server: Document, body: Document) -> Document:
@@ -347,17 +346,22 @@ def detach_from_network(project: SimulatedProject, server: Document, body: Docum
         network["servers"].remove(server["id"])
         server["private_net"] = [item for item in server["private_net"] if item["network"] != network["id"]]
 
-    return _change_address(project, server, "detach_from_network", project.backend.reserve("").private, detach)
+    return _change_address(project, server, "detach_from_network", project.backend.reserve("").private, (), detach)
 
 
 def _change_address(
-    project: SimulatedProject, server: Document, command: str, address: str, effect: Callable[[], None]
+    project: SimulatedProject,
+    server: Document,
+    command: str,
+    address: str,
+    network_ids: tuple[int, ...],
+    effect: Callable[[], None],
 ) -> Document:
-    if server["status"] != "off":
+    if server["status"] != "off" and server["id"] not in project.injected.failed_hosts:
         raise ErrorResponse(404, "not_found", f"this stand-in does not support {command} for a running server")
 
     def readdress() -> None:
-        is_also_public = project.backend.readdress(server["id"], address)
+        is_also_public = project.backend.readdress(server["id"], address, network_ids)
         if is_also_public and server["public_net"]["ipv4"]:
             server["public_net"]["ipv4"]["ip"] = address
 

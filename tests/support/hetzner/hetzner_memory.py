@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from drkit.common.errors import DrkitError
@@ -55,7 +56,10 @@ class MemoryBackend:
     def rename(self, server_id: int, name: str) -> None:
         """Do nothing: only the project tracks names."""
 
-    def readdress(self, server_id: int, address: str) -> bool:  # noqa: ARG002 - only the project tracks addresses
+    def readdress(self, server_id: int, address: str, network_ids: tuple[int, ...]) -> bool:
+        spec = self.specs[server_id]
+        addresses = replace(spec.addresses, private=address)
+        self.specs[server_id] = replace(spec, addresses=addresses, network_ids=network_ids)
         return False
 
     def remove(self, server_id: int) -> None:

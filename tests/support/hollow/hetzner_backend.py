@@ -7,13 +7,16 @@ A server has its public IPv4 and IPv6 addresses on ``eth0``, behind its firewall
 
 from __future__ import annotations
 
+import json
 import subprocess
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from ipaddress import IPv6Network
-from typing import Any
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 from ruamel.yaml import YAML
@@ -27,15 +30,27 @@ from tests.support.hetzner.packet_filter import RESTORE_COMMANDS, render_rules
 from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.hollow.balancers import PRIVATE_RANGE, PRIVATE_ROUTES, HollowBalancer
 from tests.support.hollow.host_programs import install
-from tests.support.hollow.servers import SWITCH, HollowNetwork, HollowServer, run_script
+from tests.support.hollow.servers import (
+    _PATH,
+    SWITCH,
+    HollowNetwork,
+    HollowServer,
+    _listens_for_ssh,
+    _plug_in,
+    run_script,
+)
 from tests.support.k3s.hosts import BIN, USER_DATA
+from tests.support.waiting import until
 
 PRIVATE_INTERFACE = "eth1"
 """Hetzner's images call it ``enp7s0``. It is a veth here, which drkit takes for a pod's unless it has such a name."""
 
 
 class HollowBackend(MemoryBackend):
-    """``image`` prepares each server before its cloud-init runs. A server that was stopped cannot start again."""
+    """``image`` prepares each server before its cloud-init runs.
+
+    A server that is powered on again has its disks, and a new entry in ``servers``.
+    """
 
     updates_traffic_at_once = False
 
@@ -44,6 +59,7 @@ class HollowBackend(MemoryBackend):
         self.servers: dict[int, HollowServer] = {}
         self._forwarders: dict[int, HollowBalancer] = {}
         self._reserved: dict[str, ReservedAddresses] = {}
+        self._device_scripts: dict[int, list[str]] = defaultdict(list)
         self._network = network
         self._image = image
         self._clean_up = clean_up
@@ -63,28 +79,52 @@ class HollowBackend(MemoryBackend):
         return addresses
 
     def start(self, server_id: int) -> None:
-        assert server_id not in self.servers
-        spec = self.specs[server_id]
+        if server_id in self.running:
+            return
 
-        server = self._network.boot(spec.name, spec.addresses.public)
+        spec = self.specs[server_id]
+        earlier = self.servers.get(server_id)
+        server = self._boot_again(earlier) if earlier else self._network.boot(spec.name, spec.addresses.public)
         server.run(f"""
             ip address add {IPv6Network(spec.addresses.ipv6_network)[1]}/64 dev eth0 nodad
             ip route add default via fe80::1 dev eth0""")
 
+        server = replace(server, private_address=spec.addresses.private if spec.network_ids else "")
         if spec.network_ids:
             (network_id,) = spec.network_ids
-            server = replace(server, private_address=spec.addresses.private)
             _plug_into_private_network(server, f"network{network_id}")
 
         self.servers[server_id] = server
-        server.run("cat >/root/.ssh/authorized_keys", "\n".join(spec.authorized_keys))
+        for script in self._device_scripts[server_id]:
+            server.run(script)
 
-        self._image(server)
-        _run_cloud_init(server, spec.user_data)
+        if earlier is None:
+            server.run("cat >/root/.ssh/authorized_keys", "\n".join(spec.authorized_keys))
+            self._image(server)
+            _run_cloud_init(server, spec.user_data)
+
         super().start(server_id)
 
+    def _boot_again(self, stopped: HollowServer) -> HollowServer:
+        """Repeat the command of the first boot, which names the disks."""
+        argv = cast("list[str]", stopped._sandbox.args)
+        _empty_cgroup(Path(argv[argv.index("/sys/fs/cgroup") - 1]))
+
+        sandbox = subprocess.Popen(argv, stdout=subprocess.PIPE, env={"PATH": _PATH})
+        assert sandbox.stdout is not None
+        self._clean_up.callback(sandbox.stdout.close)
+
+        server = replace(stopped, pid=json.loads(sandbox.stdout.readline())["child-pid"], _sandbox=sandbox)
+        self._clean_up.callback(server.lose)
+
+        _announce_addresses(server)
+        _plug_in(server)
+        until(lambda: _listens_for_ssh(server), every=0.1)
+        return server
+
     def stop(self, server_id: int) -> None:
-        self.servers[server_id].lose()
+        if server_id in self.running:
+            self.servers[server_id].lose()
         super().stop(server_id)
 
     def remove(self, server_id: int) -> None:
@@ -121,10 +161,12 @@ class HollowBackend(MemoryBackend):
         loop = subprocess.check_output(["losetup", "--find", "--show", file.name], text=True).strip()
         self._clean_up.callback(subprocess.run, ["losetup", "--detach", loop], check=True)
 
-        self.servers[server_id].run(f"""
+        script = f"""
             mount -o remount,bind,dev /dev
             mkdir -p /dev/disk/by-id
-            mknod /dev/disk/by-id/scsi-0HC_Volume_{volume["id"]} b 7 {loop.removeprefix("/dev/loop")}""")
+            mknod /dev/disk/by-id/scsi-0HC_Volume_{volume["id"]} b 7 {loop.removeprefix("/dev/loop")}"""
+        self._device_scripts[server_id].append(script)
+        self.servers[server_id].run(script)
 
 
 @contextmanager
@@ -146,11 +188,26 @@ def serve_hollow_api(
             yield api, backend
 
 
+def _empty_cgroup(cgroup: Path) -> None:
+    """Wait for the processes of the last boot, and remove what their systemd has set up."""
+    until(lambda: "populated 0" in (cgroup / "cgroup.events").read_text(), every=0.1)
+    run_script(f"find {cgroup} -mindepth 1 -depth -type d -delete")
+
+    for controller in (cgroup / "cgroup.subtree_control").read_text().split():
+        (cgroup / "cgroup.subtree_control").write_text(f"-{controller}")
+
+
+def _announce_addresses(server: HollowServer) -> None:
+    """Let each new interface correct its neighbors' ARP caches. At Hetzner, an address moves at once."""
+    run_script("echo 1 >/proc/sys/net/ipv4/conf/all/arp_notify", prefix=("nsenter", f"--target={server.pid}", "--net"))
+
+
 def _plug_into_private_network(server: HollowServer, bridge: str) -> None:
+    _announce_addresses(server)
     run_script(f"""
         ip link add {bridge} up address 02:00:00:00:00:03 type bridge || ip link show {bridge}
         ip link add private{server.pid} up master {bridge} type veth peer name {PRIVATE_INTERFACE} netns {server.pid}
-        ip route add {server.private_address} dev {bridge} table {PRIVATE_ROUTES}""")
+        ip route replace {server.private_address} dev {bridge} table {PRIVATE_ROUTES}""")
 
     server.run(f"""
         ip address add {server.private_address}/16 dev {PRIVATE_INTERFACE}

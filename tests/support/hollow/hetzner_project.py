@@ -16,6 +16,7 @@ from hcloud.locations import Location
 from hcloud.networks import NetworkSubnet
 from hcloud.server_types import ServerType
 
+from drkit_lab.hetzner_api.error_responses import FailedHost
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.hetzner_api.product_catalog import ZONES
 from tests.support.hetzner.old_cluster import client
@@ -83,6 +84,20 @@ class HollowProject:
     def servers(self) -> list[HollowServer]:
         """Return the running servers, sorted by name."""
         return sorted((self.backend.servers[number] for number in self.backend.running), key=lambda server: server.name)
+
+    def power_off(self, name: str) -> None:
+        self.cloud.servers.get_by_name(name).power_off().wait_until_finished(max_retries=_POLLS)
+
+    def power_on(self, name: str) -> HollowServer:
+        self.cloud.servers.get_by_name(name).power_on().wait_until_finished(max_retries=_POLLS)
+        return self.server(name)
+
+    def server(self, name: str) -> HollowServer:
+        """Return the server that has this name at Hetzner. Ask again after each boot."""
+        return self.backend.servers[self.cloud.servers.get_by_name(name).id]
+
+    def fail_host(self, name: str, failure: FailedHost) -> None:
+        self.api.project.fail_host(self.cloud.servers.get_by_name(name).id, failure)
 
     def delete_servers(self) -> None:
         for server in self.cloud.servers.get_all():

@@ -79,8 +79,8 @@ class PublicServers(ContainerBackend):
         self._stop_filtering(server_id)
         super().remove(server_id)
 
-    def readdress(self, server_id: int, address: str) -> bool:
-        super().readdress(server_id, address)
+    def readdress(self, server_id: int, address: str, network_ids: tuple[int, ...]) -> bool:
+        super().readdress(server_id, address, network_ids)
         return False
 
     def set_firewalls(self, servers: Mapping[int, AppliedFirewalls]) -> None:

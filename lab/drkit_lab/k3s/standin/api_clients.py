@@ -8,6 +8,7 @@ import http.client
 import json
 import socket
 import ssl
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ _JSON = "application/json"
 _USER_AGENT = f"k3s-supervisor@{socket.gethostname()}"
 """Becomes the field manager of the stand-in's writes (k3s, pkg/util/client.go: GetUserAgent)."""
 _API_TIMEOUT_SECONDS = 15.0
+_WATCH_SECONDS = 600
 
 _TOKEN_PREFIX = "K10"  # noqa: S105 - not a secret
 _HASH_DIGITS = 64
@@ -72,6 +74,25 @@ class NodeApiClient:
         """List a collection from the API server's cache, which may be slightly stale."""
         items = self._json("GET", f"{path}?resourceVersion=0").get("items")
         return items or []
+
+    def watch(self, path: str) -> Iterator[dict[str, Any]]:
+        """Yield the objects of a collection, and then each one that is added or changed, until the watch ends."""
+        connection = http.client.HTTPSConnection(
+            self._host, self._port, timeout=_WATCH_SECONDS + _API_TIMEOUT_SECONDS, context=self._context
+        )
+        try:
+            connection.request("GET", f"{path}?watch=true&timeoutSeconds={_WATCH_SECONDS}")
+            response = connection.getresponse()
+            if response.status != http.client.OK:
+                raise NodeApiError(f"watching {path}: {response.status}", response.status)
+
+            for event in map(json.loads, response):
+                if event["type"] in {"ADDED", "MODIFIED"}:
+                    yield event["object"]
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            raise NodeApiError(f"the watch of {path} was interrupted: {error}") from error
+        finally:
+            connection.close()
 
     def create(self, path: str, body: dict[str, Any]) -> bool:
         """Create an object. Return False if it already exists."""

@@ -8,11 +8,12 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from . import bootstrap, log, paths
-from .api_clients import NodeApiClient
+from .api_clients import NodeApiClient, NodeApiError
 from .components import EMBEDDED_ETCD_FILES, ETCD_CLIENT_PORT, EtcdClientFiles
 from .log import FatalError
 from .processes import run
@@ -155,6 +156,14 @@ def promote_learners(store: EtcdctlClient) -> None:
         if member.learner and member.name:
             store.promote(member.id)
             log.info(f"Promoted learner {member.name}")
+
+
+def watch_finalizers(kube: NodeApiClient, store: EtcdctlClient) -> None:
+    """Give each Node the finalizer as soon as it has none, until the watch ends (wrangler, generic/remove.go)."""
+    for node in kube.watch("/api/v1/nodes"):
+        if "deletionTimestamp" not in node["metadata"]:
+            with suppress(NodeApiError):  # after a conflict, the watch delivers the newer Node
+                reconcile_finalizer(kube, store, node["metadata"])
 
 
 def reconcile_finalizer(kube: NodeApiClient, store: EtcdctlClient, metadata: dict[str, Any]) -> None:

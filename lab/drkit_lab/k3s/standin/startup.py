@@ -100,6 +100,8 @@ def _serve(
 
     nameservers = agent.write_resolv_conf(settings).nameservers
     _in_background(lambda: _deploy_forever(kube, settings, nameservers))
+    if embedded_etcd is not None:
+        _in_background(lambda: _repeat([lambda: etcd_client.watch_finalizers(kube, embedded_etcd)]))
     if embedded_etcd is not None and not settings.etcd_disable_snapshots:
         _in_background(lambda: snapshots.run_schedule(settings, node.name))
 
