@@ -63,7 +63,7 @@ def backup(
 ) -> None:
     """Take a backup now."""
     from drkit.backup import run as backup_run
-    from drkit.restore.previous_runs import find_unadopted
+    from drkit.restore.engine.previous_runs import find_unadopted
     from drkit.vault.site import open_site
 
     describes_point = keep is not None or bool(note)

@@ -122,7 +122,7 @@ def finish_drills(config_file: ConfigOption = None) -> None:
 @handle_errors
 def add_rehearsal(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:  # noqa: ARG001 - as status
     """Add a rehearsal of the user's machine, from stdin, to the history."""
-    from drkit.restore.rehearsal.record import RehearsalRecord, save_record
+    from drkit.restore.engine.rehearsal_record import RehearsalRecord, save_record
 
     record = RehearsalRecord.model_validate_json(sys.stdin.buffer.read())
     save_record(record)

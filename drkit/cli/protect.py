@@ -33,7 +33,7 @@ def protect(config_file: ConfigOption = None, as_json: JsonOption = False) -> No
     Without a restore, this machine takes over the configured cluster, for example after drkit setup keys open.
     """
     from drkit.common.config_location import find_config
-    from drkit.restore.report_output import format_adoption
+    from drkit.restore.engine.report_output import format_adoption
     from drkit.setup.adoption.adopt_cluster import adopt_cluster
 
     with reporter() as progress:

@@ -252,7 +252,7 @@ def list_active(config_file: ConfigOption = None, as_json: JsonOption = False) -
     """List the rehearsals that were started on this machine."""
     from drkit.common.config_location import find_config
     from drkit.config.loader import load_config
-    from drkit.restore.rehearsals import list_rehearsals
+    from drkit.restore.rehearsal.removal import list_rehearsals
 
     config = load_config(find_config(config_file))
     result = list_rehearsals(config)
@@ -281,7 +281,7 @@ def stop(
     """Delete the machines of rehearsals."""
     from drkit.common.config_location import find_config
     from drkit.config.loader import load_config
-    from drkit.restore.rehearsals import stop_expired_rehearsals, stop_rehearsals
+    from drkit.restore.rehearsal.removal import stop_expired_rehearsals, stop_rehearsals
     from drkit.vault.site import open_site
 
     if not (to or expired):

@@ -13,7 +13,7 @@ from drkit.availability.drill.resolved_scenario import CONTROL
 from drkit.availability.drill.verdict import Verdict
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, format_table, join_truncated, printable, printable_message
-from drkit.restore.rehearsal.record import Aspect, RehearsalRecord
+from drkit.restore.engine.rehearsal_record import Aspect, RehearsalRecord
 from drkit.restore.rehearsal.report import tallies
 from drkit.restore.rehearsal.upgrade.data_changes import DATA
 from drkit.restore.rehearsal.upgrade.run import UpgradeReport

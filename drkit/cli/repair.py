@@ -9,9 +9,9 @@ from drkit.cli.common import is_verbose, print_lines, print_notice, reporter, re
 from drkit.common.errors import SourceFailed
 from drkit.common.findings import Severity
 from drkit.common.text_format import format_table, printable
-from drkit.restore.open_backups import open_backups
+from drkit.restore.engine.open_backups import open_backups
+from drkit.restore.engine.report_output import format_adoption, format_report
 from drkit.restore.repair.run import RepairProposal, propose_repair
-from drkit.restore.report_output import format_adoption, format_report
 from drkit.setup.adoption.finish_repair import RepairResult, repair_cluster
 from drkit.steps.repair import NodeCondition
 from drkit.steps.request import RestoreRequest

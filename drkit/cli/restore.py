@@ -136,7 +136,7 @@ def restore(
         reporter().note("fetching drkit.yaml with the recovery key")
 
     from drkit.cluster.nodes.owner_keys import offering_owner_keys
-    from drkit.restore.request_checks import check_options, check_refill_options, check_repair_options
+    from drkit.restore.engine.request_checks import check_options, check_refill_options, check_repair_options
     from drkit.steps.request import RestoreRequest, parse_paths
 
     request = RestoreRequest(
@@ -250,7 +250,8 @@ def _open_for_restore(config_file: Path | None, from_vault: str, started: float)
 
     site = dataclasses.replace(open_site(config_file, purpose=Purpose.RESTORE), started=started)
     with site.reading_ahead(from_vault):  # listing the vaults takes about as long as these imports
-        from drkit.restore import open_backups, run  # noqa: F401
+        from drkit.restore import run  # noqa: F401
+        from drkit.restore.engine import open_backups
 
         open_backups.import_restorers()
     return site

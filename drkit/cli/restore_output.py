@@ -28,10 +28,10 @@ from drkit.common.text_format import format_age, format_table, printable, printa
 from drkit.common.values import to_document
 from drkit.restore import run
 from drkit.restore.cutover.fencing import OldClusterIsAlive
-from drkit.restore.estimate import format_estimate
-from drkit.restore.remaining_tasks import NOT_ADOPTED
-from drkit.restore.report import PlanPreview, RestoreReport
-from drkit.restore.report_output import format_report
+from drkit.restore.engine.estimate import format_estimate
+from drkit.restore.engine.remaining_tasks import NOT_ADOPTED
+from drkit.restore.engine.report import PlanPreview, RestoreReport
+from drkit.restore.engine.report_output import format_report
 from drkit.steps.base import Step
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.site import Site, open_site

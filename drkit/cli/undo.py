@@ -163,7 +163,7 @@ def _show_preview(preview: UndoPreview, *, as_json: bool) -> None:
 
 
 def _show_result(result: UndoResult, *, as_json: bool) -> None:
-    from drkit.restore.report_output import format_report
+    from drkit.restore.engine.report_output import format_report
 
     # A result is a preview with further fields. It has no report if there was nothing to change.
     if as_json or result.report is None:

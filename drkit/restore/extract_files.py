@@ -14,8 +14,8 @@ from drkit.common.errors import NoSuchPoint, TargetNotEmpty, UsageError, Verific
 from drkit.common.progress import Reporter
 from drkit.common.text_format import printable_name
 from drkit.common.values import Value
-from drkit.restore.prepare import prepare, recovering
-from drkit.restore.resolve_request import require_items
+from drkit.restore.engine.prepare import prepare, recovering
+from drkit.restore.engine.resolve_request import require_items
 from drkit.sources.interfaces.extraction import ExtractCall, archive_file_name, private_directory
 from drkit.sources.kinds import kind_of
 from drkit.steps.policies import Operation

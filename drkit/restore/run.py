@@ -16,15 +16,15 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
 from drkit.config.model import Config
-from drkit.restore.assess_plan import assess_plan, assess_volumes, probe_target, require_ready
-from drkit.restore.attempt import start_attempt
 from drkit.restore.cutover.fencing import Fence, check_takeover
-from drkit.restore.estimate import estimate_restore, format_estimate
-from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.prepare import Preparation, plan_restore, prepare
-from drkit.restore.previous_runs import find_resumable, read_previous, read_restore
-from drkit.restore.report import PlanPreview, RestoreReport
-from drkit.restore.request_checks import check_given_up, check_request
+from drkit.restore.engine.assess_plan import assess_plan, assess_volumes, probe_target, require_ready
+from drkit.restore.engine.attempt import start_attempt
+from drkit.restore.engine.estimate import estimate_restore, format_estimate
+from drkit.restore.engine.open_backups import Backups, open_backups
+from drkit.restore.engine.prepare import Preparation, plan_restore, prepare
+from drkit.restore.engine.previous_runs import find_resumable, read_previous, read_restore
+from drkit.restore.engine.report import PlanPreview, RestoreReport
+from drkit.restore.engine.request_checks import check_given_up, check_request
 from drkit.restore.undo.live_changes import LiveData, list_changes, only_adding
 from drkit.restore.undo.run import settle_alarms
 from drkit.sources.selectors import expand_selector

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from drkit.cluster.sql.connection import Dsn
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.common.progress import Reporter
-from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.prepare import prepare, recovering
+from drkit.restore.engine.open_backups import Backups, open_backups
+from drkit.restore.engine.prepare import prepare, recovering
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.kind import Databases
 from drkit.sources.postgres.verify_dump import usable_database

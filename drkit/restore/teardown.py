@@ -17,8 +17,8 @@ from drkit.config.model import Config
 from drkit.config.sections import Server
 from drkit.restore.cutover.fencing import Fence
 from drkit.restore.cutover.update_dns import UpdateDns, revert_records
-from drkit.restore.previous_runs import find_destroyable, read_previous
-from drkit.restore.request_checks import get_target
+from drkit.restore.engine.previous_runs import find_destroyable, read_previous
+from drkit.restore.engine.request_checks import get_target
 from drkit.sources.kinds import kind_of
 from drkit.steps.policies import Operation
 from drkit.steps.restore_journal import record_status

@@ -24,7 +24,7 @@ from drkit.common.text_format import join_truncated
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import Database, VaultConfig, source_prefix
-from drkit.restore.rehearsals import list_rehearsals, stop_rehearsals
+from drkit.restore.rehearsal.removal import list_rehearsals, stop_rehearsals
 from drkit.service.schedule.install_service import (
     can_install_service,
     choose_unit_name,

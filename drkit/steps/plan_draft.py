@@ -1,4 +1,4 @@
-"""A plan in the making. Each restorer adds its steps to phases, and ``drkit.restore.step_order`` orders those."""
+"""A plan in the making. Each restorer adds its steps to phases, and the engine's ``step_order`` orders those."""
 
 from __future__ import annotations
 

@@ -298,7 +298,7 @@ def run_rehearsal(
 
 
 def _print_rehearsal(report: LabRehearsalReport) -> None:
-    from drkit.restore.report_output import describe_match
+    from drkit.restore.engine.report_output import describe_match
 
     if differing := report["differing_objects"]:
         verdict = f"Kubernetes objects that differ from the backup: {differing}, see the report"

@@ -26,7 +26,7 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.progress import PlainReporter
 from drkit.common.stall_timer import current_timer, is_watched
 from drkit.config.command_section import VerifyConfig
-from drkit.restore.report import PlanPreview
+from drkit.restore.engine.report import PlanPreview
 from drkit.restore.run import preview_restore, restore, resume
 from drkit.service.status.model import ACCEPTABLE
 from drkit.service.status.run import read_status

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from drkit.restore.avoidable_losses import find_avoidable_losses
+from drkit.restore.engine.avoidable_losses import find_avoidable_losses
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points import accepted_losses, signing
 from drkit.vault.points.selection import SelectedSource

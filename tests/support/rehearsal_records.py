@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Any
 
-from drkit.restore.rehearsal.record import Aspect, Check, ClusterShape, RehearsalRecord, group_checks
+from drkit.restore.engine.rehearsal_record import Aspect, Check, ClusterShape, RehearsalRecord, group_checks
 
 SHAPE = ClusterShape(k3s_versions=("v1.34.4+k3s1",), applications=("shop", "wiki"))
 WORKING_SHOP = Check(application="shop", aspect=Aspect.WORKLOADS, subject="Deployment/web")

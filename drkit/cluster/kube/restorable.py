@@ -635,3 +635,12 @@ _STRIP_RULES: Final[Mapping[str, Callable[[Object, dict[str, Any]], dict[str, An
     f"{SNAPSHOT_GROUP}/v1 VolumeSnapshotContent": _strip_snapshot_content,
 }
 """By ``apiVersion`` and kind. Each rule takes an object and its spec, and returns the spec to apply."""
+
+
+def is_generated_key(obj: Object) -> bool:
+    """Return whether a program keeps a Secret under a random name, as sealed-secrets does with each of its keys.
+
+    A new installation generates another one, and only the old one opens what was encrypted before.
+    """
+    has_random_name = bool(fields.text(obj, "metadata", "generateName"))
+    return obj.get("kind") == "Secret" and has_random_name and not fields.items(obj, "metadata", "ownerReferences")

@@ -16,9 +16,9 @@ from drkit.common.text_format import join_truncated
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.cutover.fencing import Fence
+from drkit.restore.engine.open_backups import Backups, open_backups
+from drkit.restore.engine.previous_runs import read_restore
 from drkit.restore.move.steps import TakeFinalBackup, final_backup, revert_shutdown
-from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.previous_runs import read_restore
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import allow_writes, content_of, discover_sources, stop_writes

@@ -10,11 +10,11 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Confirm, Reporter
 from drkit.config.model import Config
-from drkit.restore.assess_plan import require_ready
-from drkit.restore.attempt import start_attempt
+from drkit.restore.engine.assess_plan import require_ready
+from drkit.restore.engine.attempt import start_attempt
+from drkit.restore.engine.prepare import prepare
+from drkit.restore.engine.report import RestoreReport
 from drkit.restore.move.old_cluster import moving
-from drkit.restore.prepare import prepare
-from drkit.restore.report import RestoreReport
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.vault.site import Site

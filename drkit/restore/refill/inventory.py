@@ -96,15 +96,6 @@ def release_of(obj: Object) -> Ref | None:
     return Ref(namespace or fields.namespace(obj), name) if name else None
 
 
-def is_generated_key(obj: Object) -> bool:
-    """Return whether a program keeps a Secret under a random name, as sealed-secrets does with each of its keys.
-
-    A new installation generates another one, and only the old one opens what was encrypted before.
-    """
-    has_random_name = bool(fields.text(obj, "metadata", "generateName"))
-    return obj.get("kind") == "Secret" and has_random_name and not fields.items(obj, "metadata", "ownerReferences")
-
-
 def _tolerates_change(reconciler: Reconciler, secret: Object) -> bool:
     spec = fields.mapping(reconciler.document, "spec")
     if reconciler.kind is HELM_RELEASE:

@@ -23,17 +23,17 @@ from drkit.common.errors import DrkitError, NoSuchPoint, TargetNotEmpty
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.restore import run
-from drkit.restore.assess_plan import assess_plan, assess_volumes
-from drkit.restore.estimate import estimate_restore
-from drkit.restore.mode import rebuilding_kinds
-from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.planner import with_readable_sources
-from drkit.restore.prepare import Preparation, build_first_plan, plan_restore
+from drkit.restore.engine.assess_plan import assess_plan, assess_volumes
+from drkit.restore.engine.estimate import estimate_restore
+from drkit.restore.engine.mode import rebuilding_kinds
+from drkit.restore.engine.open_backups import Backups, open_backups
+from drkit.restore.engine.planner import with_readable_sources
+from drkit.restore.engine.prepare import Preparation, build_first_plan, plan_restore
+from drkit.restore.engine.report import PlanPreview, RestoreReport
+from drkit.restore.engine.request_checks import check_given_up, check_options
+from drkit.restore.engine.resolve_request import resolve_request
 from drkit.restore.refill import rebuilt_cluster
 from drkit.restore.refill.survey import survey_objects
-from drkit.restore.report import PlanPreview, RestoreReport
-from drkit.restore.request_checks import check_given_up, check_options
-from drkit.restore.resolve_request import resolve_request
 from drkit.restore.undo.live_changes import list_changes
 from drkit.restore.undo.run import UndoPreview, run_undo
 from drkit.sources.kinds import KINDS, kind_of

@@ -8,12 +8,13 @@ from typing import Final
 from drkit.cluster.gitops.reconcilers import ObjectKey, name_objects
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, list_if_served
+from drkit.cluster.kube.restorable import is_generated_key
 from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS
 from drkit.cluster.workloads.pod_specs import object_identity
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import TargetNotEmpty
 from drkit.restore.refill.generated_values import GeneratedValues, differing_keys
-from drkit.restore.refill.inventory import SECRET, ObjectInventory, is_generated_key
+from drkit.restore.refill.inventory import SECRET, ObjectInventory
 from drkit.restore.refill.missing_objects import MissingObjects
 from drkit.sources.objects.restore.adapt_to_refill import named_classes, usable_classes
 from drkit.sources.objects.restore.apply_object import with_type_meta

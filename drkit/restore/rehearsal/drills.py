@@ -23,7 +23,7 @@ from drkit.common import state
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.progress import Reporter
 from drkit.config.sections import Target
-from drkit.restore.rehearsal.record import RehearsedDrill
+from drkit.restore.engine.rehearsal_record import RehearsedDrill
 
 _FORCED = (UNHEALTHY, NOT_REDUNDANT, NO_WATCHDOG)
 """These refusals protect users and machines. A rehearsal has no users, and its machines are deleted."""

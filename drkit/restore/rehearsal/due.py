@@ -10,9 +10,9 @@ from datetime import datetime, timedelta
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Timestamp, Value
+from drkit.restore.engine.rehearsal_record import ClusterShape, Outcome, RehearsalRecord
 from drkit.restore.rehearsal.forecast import Forecast
 from drkit.restore.rehearsal.proof import is_recent
-from drkit.restore.rehearsal.record import ClusterShape, Outcome, RehearsalRecord
 from drkit.target.providers.base import HourlyPrice
 
 _INTERVAL = timedelta(days=30)

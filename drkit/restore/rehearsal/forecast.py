@@ -9,8 +9,8 @@ from drkit.cluster.topology import ClusterTopology, hetzner_resources
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.common.progress import Reporter
 from drkit.config.model import Config
-from drkit.restore.prepare import Preparation, prepare
-from drkit.restore.rehearsal.record import ClusterShape
+from drkit.restore.engine.prepare import Preparation, prepare
+from drkit.restore.engine.rehearsal_record import ClusterShape
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest

@@ -22,11 +22,11 @@ from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated, shorten
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
+from drkit.restore.engine.rehearsal_record import Aspect, Check
 from drkit.restore.rehearsal.backends import services_behind
 from drkit.restore.rehearsal.outside_needs import OutsideNeeds, read_log_end
 from drkit.restore.rehearsal.own_checks import pods_for, run_check
 from drkit.restore.rehearsal.production import Production
-from drkit.restore.rehearsal.record import Aspect, Check
 from drkit.restore.rehearsal.sites import PublicSite, SiteRequests, SiteResult
 from drkit.restore.rehearsal.workloads import check_workloads, find_own_pulls, seconds_to_crash
 from drkit.sources.objects.ready_pods import count_ready, group_pods, is_ready, lasting_workload

@@ -17,10 +17,10 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig, CnpgDatabase, DrillsConfig, Server
-from drkit.restore.prepare import Preparation
-from drkit.restore.rebuild.new_machines import list_machines, write_host_keys
-from drkit.restore.rehearsals import list_rehearsals, stop_rehearsals
-from drkit.restore.report import RestoreReport
+from drkit.restore.engine.new_machines import list_machines, write_host_keys
+from drkit.restore.engine.prepare import Preparation
+from drkit.restore.engine.report import RestoreReport
+from drkit.restore.rehearsal.removal import list_rehearsals, stop_rehearsals
 from drkit.restore.run import run_prepared
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history

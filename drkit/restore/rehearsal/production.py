@@ -10,7 +10,7 @@ from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.object_diff import TypedObject
 from drkit.cluster.topology import ClusterTopology
 from drkit.common.errors import NoSuchPoint
-from drkit.restore.prepare import Preparation
+from drkit.restore.engine.prepare import Preparation
 from drkit.sources.objects.restore.backed_up_objects import read_objects
 from drkit.target.live_objects import MANIFESTS_SOURCE
 from drkit.target.traffic.routes import HostRoute, find_routes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from drkit.restore.rehearsal.record import Outcome, RehearsalRecord, read_rehearsals
+from drkit.restore.engine.rehearsal_record import Outcome, RehearsalRecord, read_rehearsals
 
 PROOF_PERIOD = timedelta(days=35)
 """How long a rehearsal counts: a month, and some days to repeat one that was interrupted."""

@@ -12,11 +12,11 @@ from drkit.common.errors import DrkitError
 from drkit.common.pages import PageFrame, render_page
 from drkit.common.redaction import mask
 from drkit.common.text_format import join_truncated
-from drkit.restore.planner import build_plan
-from drkit.restore.prepare import Preparation
+from drkit.restore.engine.planner import build_plan
+from drkit.restore.engine.prepare import Preparation
+from drkit.restore.engine.rehearsal_record import Aspect, JudgedApplication, Outcome, RehearsalRecord
+from drkit.restore.engine.report import RestoreReport
 from drkit.restore.rehearsal.production import Production
-from drkit.restore.rehearsal.record import Aspect, JudgedApplication, Outcome, RehearsalRecord
-from drkit.restore.report import RestoreReport
 from drkit.sources.kinds import namespace_of
 from drkit.sources.objects.ready_pods import count_ready
 from drkit.steps.base import RestorePlan

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from drkit.restore.rehearsal.record import SYSTEM, Aspect, Check
-from drkit.restore.report import RestoreReport
+from drkit.restore.engine.rehearsal_record import SYSTEM, Aspect, Check
+from drkit.restore.engine.report import RestoreReport
 from drkit.sources.kinds import namespace_of
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode

@@ -20,21 +20,21 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, Interrupted, TargetNotEmpty, UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
-from drkit.restore.assess_plan import find_unfinished_rebuild
-from drkit.restore.prepare import prepare
+from drkit.restore.engine.assess_plan import find_unfinished_rebuild
+from drkit.restore.engine.prepare import prepare
+from drkit.restore.engine.rehearsal_record import RehearsalRecord, group_checks, save_record
+from drkit.restore.engine.report import RestoreReport, measure_steps
+from drkit.restore.engine.request_checks import check_request, get_target
 from drkit.restore.rehearsal.blank_machine import blank_machine
 from drkit.restore.rehearsal.drills import run_drills
 from drkit.restore.rehearsal.forecast import Forecast, forecast_of
 from drkit.restore.rehearsal.judge import Judge
 from drkit.restore.rehearsal.machines import Removal, history_of, open_rehearsal_cluster, rebuild, removing_machines
 from drkit.restore.rehearsal.production import Production, read_production
-from drkit.restore.rehearsal.record import RehearsalRecord, group_checks, save_record
+from drkit.restore.rehearsal.removal import rehearsing
 from drkit.restore.rehearsal.report import describe_omitted_steps, list_untested, save_page
 from drkit.restore.rehearsal.restored_data import check_data, verified_sources
 from drkit.restore.rehearsal.sites import SitePlan, plan_sites, with_health_urls
-from drkit.restore.rehearsals import rehearsing
-from drkit.restore.report import RestoreReport, measure_steps
-from drkit.restore.request_checks import check_request, get_target
 from drkit.steps.policies import Operation
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.target.isolation.attempts import BlockedAttempt

@@ -17,12 +17,12 @@ from drkit.common.state_files import StateFile
 from drkit.common.text_format import format_duration
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.restore.previous_runs import find_conflicting, find_unadopted, read_previous
+from drkit.restore.engine.previous_runs import find_conflicting, find_unadopted, read_previous
 from drkit.restore.rehearsal.due import ScheduledAttempt, decide_rehearsal
 from drkit.restore.rehearsal.forecast import forecast_rebuild
 from drkit.restore.rehearsal.proof import read_results
+from drkit.restore.rehearsal.removal import RehearsalRunning, rehearsing
 from drkit.restore.rehearsal.run import RehearsalRequest, rehearse
-from drkit.restore.rehearsals import RehearsalRunning, rehearsing
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import restore_time
 from drkit.target.providers.factory import create_provider

@@ -33,8 +33,8 @@ from drkit.common.text_format import join_host_port
 from drkit.common.waiting import run_within
 from drkit.config.health_section import HealthUrl
 from drkit.config.model import Config
+from drkit.restore.engine.rehearsal_record import SYSTEM
 from drkit.restore.rehearsal.production import Production
-from drkit.restore.rehearsal.record import SYSTEM
 from drkit.target.providers.hetzner.project import SERVICE_UID_LABEL
 from drkit.target.traffic.model import EntranceKind, PublicName, recorded_traffic
 from drkit.target.traffic.routes import HostRoute

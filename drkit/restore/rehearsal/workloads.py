@@ -14,7 +14,7 @@ from drkit.cluster.views.workloads import WORKLOAD_VIEWS
 from drkit.cluster.workloads.cluster_pods import ClusterPods, split_workload
 from drkit.common.clock import parse_timestamp
 from drkit.common.values import Ref
-from drkit.restore.rehearsal.record import Aspect, Check
+from drkit.restore.engine.rehearsal_record import Aspect, Check
 from drkit.sources.objects.ready_pods import group_pods, is_ready, lasting_workload
 
 _WAITS_FOR_PROGRAM = frozenset({"", "CrashLoopBackOff", "PodInitializing"})

@@ -21,11 +21,13 @@ from drkit.common.values import Value
 from drkit.common.waiting import poll
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
-from drkit.restore.assess_plan import require_ready
-from drkit.restore.attempt import start_attempt
-from drkit.restore.open_backups import Backups
-from drkit.restore.planner import planned_sources
-from drkit.restore.previous_runs import read_previous
+from drkit.restore.engine.assess_plan import require_ready
+from drkit.restore.engine.attempt import start_attempt
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.planner import planned_sources
+from drkit.restore.engine.previous_runs import read_previous
+from drkit.restore.engine.report import RestoreReport
+from drkit.restore.engine.request_checks import get_target
 from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.rebuild.node_steps import RestoreDatastore, StartApi
 from drkit.restore.repair.examine import ClusterState, diagnose, examine_cluster, find_stranded
@@ -34,8 +36,6 @@ from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
 from drkit.restore.repair.newer_state import saving_workers
 from drkit.restore.repair.node_steps import HoldLostData, RemoveNodes, ResetQuorum
 from drkit.restore.repair.plan import choose_target, plan_repair
-from drkit.restore.report import RestoreReport
-from drkit.restore.request_checks import get_target
 from drkit.sources.k3s.details import DatastoreDetails
 from drkit.sources.objects.restore.backed_up_objects import read_objects
 from drkit.steps.base import RestorePlan

@@ -18,8 +18,8 @@ from drkit.cluster.kube.resources import CLUSTERS
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
-from drkit.restore.open_backups import Backups
-from drkit.restore.resolve_request import backups_of_source
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.resolve_request import backups_of_source
 from drkit.sources.commands.workload_pod import find_workloads
 from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects

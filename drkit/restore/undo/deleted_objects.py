@@ -18,8 +18,8 @@ from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, WORKLOAD_KINDS, e
 from drkit.cluster.workloads.database_clients import secret_names
 from drkit.cluster.workloads.pod_specs import selects
 from drkit.common.values import Ref
-from drkit.restore.open_backups import Backups
-from drkit.restore.resolve_request import backups_of_source
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.resolve_request import backups_of_source
 from drkit.sources.commands.workload_pod import find_workloads
 from drkit.sources.objects.restore.backed_up_objects import (
     BackedUpObjects,

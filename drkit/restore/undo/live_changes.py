@@ -10,7 +10,7 @@ again, because they may have changed since the last attempt. ``LiveData.revert``
 
 The applications start again even if a step fails, because a source is replaced entirely or not at all. If drkit is
 killed, they wait at the gate until the command is repeated, and ``drkit status`` says so.
-``restore/undo/gate_steps.py`` stops and starts them.
+``restore/workloads/gate_steps.py`` stops and starts them.
 
 A database inside the application's own pod cannot be stopped, so its writes during the undo can be lost.
 
@@ -41,9 +41,9 @@ from drkit.common.errors import (
 )
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref
-from drkit.restore.open_backups import Backups
-from drkit.restore.planner import with_readable_sources
-from drkit.restore.resolve_request import source_selectors
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.planner import with_readable_sources
+from drkit.restore.engine.resolve_request import source_selectors
 from drkit.sources.interfaces.saved_state import OpeningStep, SavedState
 from drkit.sources.interfaces.source import Source, UnavailableSource
 from drkit.sources.interfaces.source_discovery import start_discovery

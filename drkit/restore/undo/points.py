@@ -24,8 +24,8 @@ from itertools import zip_longest
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, SimilarNameExists
 from drkit.common.text_format import join_truncated
-from drkit.restore.open_backups import Backups
-from drkit.restore.resolve_request import backups_of_source, read_contents, require_items, sources_with_items
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.resolve_request import backups_of_source, read_contents, require_items, sources_with_items
 from drkit.sources.interfaces.restorer import Contents
 from drkit.sources.kinds import expected_sources
 from drkit.steps.request import LATEST, RestoreRequest

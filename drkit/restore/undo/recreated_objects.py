@@ -20,9 +20,9 @@ from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import NoSuchPoint, SourceFailed, UsageError
 from drkit.config.sections import LIVE_TARGET
-from drkit.restore.open_backups import Backups
-from drkit.restore.previous_runs import read_previous
-from drkit.restore.resolve_request import backups_of_source, read_contents
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.previous_runs import read_previous
+from drkit.restore.engine.resolve_request import backups_of_source, read_contents
 from drkit.sources.kinds import KINDS, find_kind
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points.model import Point, regular_points

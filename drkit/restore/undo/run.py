@@ -25,13 +25,21 @@ from drkit.backup.settle_shrinkage import settle_shrinkage
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref, Value
-from drkit.restore.assess_plan import assess_plan, require_ready
-from drkit.restore.attempt import start_attempt
-from drkit.restore.open_backups import Backups
-from drkit.restore.prepare import Preparation, build_first_plan, plan_restore, plan_with_recovery, prepare, recovering
-from drkit.restore.previous_runs import read_previous
-from drkit.restore.report import RestoreReport
-from drkit.restore.resolve_request import sources_with_items
+from drkit.restore.engine.assess_plan import assess_plan, require_ready
+from drkit.restore.engine.attempt import start_attempt
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.prepare import (
+    Preparation,
+    build_first_plan,
+    plan_restore,
+    plan_with_recovery,
+    prepare,
+    recovering,
+)
+from drkit.restore.engine.previous_runs import read_previous
+from drkit.restore.engine.report import RestoreReport
+from drkit.restore.engine.resolve_request import sources_with_items
+from drkit.restore.engine.undo_request import is_one_table
 from drkit.restore.undo.live_changes import (
     LiveData,
     NotSaved,
@@ -40,7 +48,6 @@ from drkit.restore.undo.live_changes import (
     overwritten_by,
     removal_commands,
 )
-from drkit.restore.undo.request import is_one_table
 from drkit.sources.interfaces.restorer import CreatedTable, RestoredTable
 from drkit.sources.kinds import continuous_archives, find_kind
 from drkit.sources.selectors import known_sources, resolve_archived

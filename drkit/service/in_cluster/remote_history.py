@@ -20,8 +20,8 @@ from drkit.common.values import Value, from_document, to_document
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import UPDATE_HINT
 from drkit.config.model import Config
+from drkit.restore.engine.rehearsal_record import RehearsalRecord
 from drkit.restore.rehearsal.proof import read_results
-from drkit.restore.rehearsal.record import RehearsalRecord
 from drkit.service.command_output import CommandOutput
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.schedule.job_records import FinishedRun

@@ -17,7 +17,7 @@ from drkit.common.progress import Reporter
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import own_component, read_pod_setup
 from drkit.config.loader import load_config
-from drkit.restore.rehearsals import rehearsing
+from drkit.restore.rehearsal.removal import rehearsing
 from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.sources.kinds import continuous_kinds

@@ -14,7 +14,7 @@ from drkit import __version__
 from drkit.availability.drill.verdict import EXIT_CODES
 from drkit.common.text_format import printable
 from drkit.common.values import Value
-from drkit.restore.rehearsal.record import Outcome
+from drkit.restore.engine.rehearsal_record import Outcome
 from drkit.service.monitor.job_events import REHEARSAL
 from drkit.service.status.facts import DrillFacts, JobFacts, RestoreFacts, VaultFacts
 from drkit.service.status.findings import topic_of

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from drkit.backup.recovery_key.check import RECOVERY_KEY
 from drkit.common.findings import Finding, Severity, worst_severity
-from drkit.restore.rehearsal.record import Outcome
+from drkit.restore.engine.rehearsal_record import Outcome
 from drkit.service.status.accepted_risks import with_acceptance
 from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies

@@ -18,8 +18,8 @@ from drkit.backup.verify.recoverability import Recoverability
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.values import PreciseTimestamp, Timestamp
-from drkit.restore.listing import ListedRestore
-from drkit.restore.rehearsal.record import RehearsalRecord
+from drkit.restore.engine.listing import ListedRestore
+from drkit.restore.engine.rehearsal_record import RehearsalRecord
 from drkit.sources.interfaces.continuous_archive import ContinuousStatus
 from drkit.target.providers.hetzner.storage_box import StorageBox
 from drkit.vault.fill_level import Measurement

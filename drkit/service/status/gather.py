@@ -19,7 +19,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
 from drkit.config.model import Config
-from drkit.restore.listing import list_running_restores
+from drkit.restore.engine.listing import list_running_restores
 from drkit.service.schedule import job_records
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.coverage import read_gaps

@@ -9,8 +9,8 @@ from drkit.backup.source_history import BackupHistory, DayMark
 from drkit.backup.verify.recoverability import Recoverability, SourceStatus
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Timestamp, Value
-from drkit.restore.listing import ListedRestore
-from drkit.restore.rehearsal.record import Outcome, RehearsalRecord
+from drkit.restore.engine.listing import ListedRestore
+from drkit.restore.engine.rehearsal_record import Outcome, RehearsalRecord
 from drkit.service.status.facts import (
     Answer,
     ClusterHealth,

@@ -14,7 +14,7 @@ from datetime import datetime
 from drkit.backup.source_history import DayMark
 from drkit.common.text_format import format_age, join_truncated
 from drkit.config.sections import source_matches
-from drkit.restore.rehearsal.record import SYSTEM, Outcome
+from drkit.restore.engine.rehearsal_record import SYSTEM, Outcome
 from drkit.service.status.model import ApplicationStatus, AssessedSource, ClusterStatus, PossibleLoss, UsedSource
 from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.kinds import content_of

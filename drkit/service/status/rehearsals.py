@@ -14,8 +14,8 @@ from drkit.backup.source_history import BackupHistory, DayMark
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_age, join_truncated
 from drkit.config.model import Config
+from drkit.restore.engine.rehearsal_record import JudgedApplication, Outcome, RehearsalRecord
 from drkit.restore.rehearsal.proof import PROOF_PERIOD, is_recent, read_results
-from drkit.restore.rehearsal.record import JudgedApplication, Outcome, RehearsalRecord
 from drkit.service.monitor.job_events import REHEARSAL
 from drkit.service.status.facts import JobFacts, RehearsalFacts, RestoreFacts, StatusFacts
 from drkit.service.status.findings import note, risk

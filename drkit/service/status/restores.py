@@ -12,8 +12,8 @@ from drkit.common.clock import format_timestamp
 from drkit.common.findings import Finding
 from drkit.common.state_files import StateFile
 from drkit.config.model import Config
-from drkit.restore.previous_runs import find_unadopted
-from drkit.restore.report import RestoreReport
+from drkit.restore.engine.previous_runs import find_unadopted
+from drkit.restore.engine.report import RestoreReport
 from drkit.service.status.facts import RestoreFacts, StatusFacts
 from drkit.service.status.findings import note, risk
 from drkit.steps.policies import Operation

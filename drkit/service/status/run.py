@@ -15,7 +15,7 @@ from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
-from drkit.restore.rehearsal.record import RehearsalRecord
+from drkit.restore.engine.rehearsal_record import RehearsalRecord
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
 from drkit.service.monitor.deliveries import assess_deliveries

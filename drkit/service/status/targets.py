@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
-from drkit.restore.assess_plan import NO_REBUILD, assess_targets
-from drkit.restore.open_backups import backups_of
+from drkit.restore.engine.assess_plan import NO_REBUILD, assess_targets
+from drkit.restore.engine.open_backups import backups_of
 from drkit.restore.refill.run import could_refill
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.findings import note, risk

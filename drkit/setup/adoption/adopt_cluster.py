@@ -33,16 +33,16 @@ from drkit.common.text_format import join_truncated
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import source_names
-from drkit.restore.previous_runs import (
+from drkit.restore.engine.previous_runs import (
     find_adoptable,
     find_conflicting,
     find_database_restore,
     read_previous,
     read_restore,
 )
-from drkit.restore.remaining_tasks import NOT_ADOPTED
-from drkit.restore.report import RestoreReport, build_report
-from drkit.restore.report_output import format_result, save_report
+from drkit.restore.engine.remaining_tasks import NOT_ADOPTED
+from drkit.restore.engine.report import RestoreReport, build_report
+from drkit.restore.engine.report_output import format_result, save_report
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.job_records import adoption_time
 from drkit.setup.adoption.real_rebuild import record_real_rebuild

@@ -23,9 +23,10 @@ from drkit.config import loader
 from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import LIVE_TARGET, Server
-from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.previous_runs import find_resumable, read_previous, read_restore
-from drkit.restore.rebuild.new_machines import list_machines, write_host_keys
+from drkit.restore.engine.new_machines import list_machines, write_host_keys
+from drkit.restore.engine.open_backups import Backups, open_backups
+from drkit.restore.engine.previous_runs import find_resumable, read_previous, read_restore
+from drkit.restore.engine.report import RestoreReport, build_report
 from drkit.restore.rebuild.node_steps import RestoreDatastore
 from drkit.restore.repair.run import (
     RepairProposal,
@@ -36,7 +37,6 @@ from drkit.restore.repair.run import (
     require_still_broken,
     run_repair,
 )
-from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.run import resume
 from drkit.restore.undo.run import undo
 from drkit.setup.adoption.adopt_cluster import protect_again

@@ -17,10 +17,17 @@ from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.config.model import Config
-from drkit.restore.rehearsal.record import Check, JudgedApplication, Outcome, RehearsalRecord, group_checks, save_record
+from drkit.restore.engine.rehearsal_record import (
+    Check,
+    JudgedApplication,
+    Outcome,
+    RehearsalRecord,
+    group_checks,
+    save_record,
+)
+from drkit.restore.engine.report import RestoreReport, build_report, measure_steps
 from drkit.restore.rehearsal.restored_data import verified_sources
 from drkit.restore.rehearsal.workloads import check_workloads
-from drkit.restore.report import RestoreReport, build_report, measure_steps
 from drkit.service.in_cluster.remote_history import share_rehearsal
 from drkit.sources.objects.restore.handover_steps import WorkingBefore
 from drkit.steps.restore_journal import RestoreHistory

@@ -31,7 +31,7 @@ from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import Server, SshConfig
 from drkit.restore.cutover.fencing import MovedTraffic
-from drkit.restore.rebuild.new_machines import list_machines, write_host_keys
+from drkit.restore.engine.new_machines import list_machines, write_host_keys
 from drkit.setup.adoption.moved_databases import follow_lost_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.target_lock import lock_target

@@ -23,8 +23,8 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.progress import make_reporter
 from drkit.common.values import Value
 from drkit.config.model import Config
-from drkit.restore.assess_plan import assess_targets
-from drkit.restore.open_backups import backups_of
+from drkit.restore.engine.assess_plan import assess_targets
+from drkit.restore.engine.open_backups import backups_of
 from drkit.setup.checks import hetzner, service, vaults
 from drkit.setup.checks.cluster import cluster_access_checks
 from drkit.setup.checks.copies import copy_checks

@@ -21,7 +21,7 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
-from drkit.restore.listing import list_running_restores
+from drkit.restore.engine.listing import list_running_restores
 from drkit.setup.changes import Change, LocalFiles, Removal, Service, Stage, list_changes, setup_record
 from drkit.setup.lock import lock_setup
 from drkit.setup.uninstall.clean_cluster import StillAtWork

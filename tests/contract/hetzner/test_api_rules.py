@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
-from drkit.restore.rehearsals import reap_restores
+from drkit.restore.rehearsal.removal import reap_restores
 from drkit.target.providers.hetzner.power import HetznerPower
 from drkit.target.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.target.providers.hetzner.provider import HetznerProvider

@@ -18,8 +18,8 @@ from drkit.cli.restore_output import format_plan
 from drkit.cluster.nodes import inventory
 from drkit.common.process import Completed
 from drkit.config.model import Config
-from drkit.restore.open_backups import Backups
-from drkit.restore.report import PlanPreview
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.report import PlanPreview
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest
 from drkit.target import machines as target_machines

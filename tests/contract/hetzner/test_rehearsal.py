@@ -18,7 +18,7 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.state_files import Journal
 from drkit.config.loader import load_config
 from drkit.config.model import Config
-from drkit.restore.rehearsals import reap_restores, reap_target, rehearsing
+from drkit.restore.rehearsal.removal import reap_restores, reap_target, rehearsing
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.target.providers import naming

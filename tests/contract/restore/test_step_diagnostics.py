@@ -14,10 +14,10 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.resources import PODS
 from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import KubeUnreachable, RestoreFailed, TargetNotEmpty
+from drkit.restore.engine.waiting_pods import report_waiting_pods
 from drkit.restore.rebuild import stale_objects
 from drkit.restore.rebuild.node_setups import NodeSetups, WriteNodeFiles
 from drkit.restore.rebuild.node_steps import RestoreDatastore
-from drkit.restore.waiting_pods import report_waiting_pods
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.results import StepResult

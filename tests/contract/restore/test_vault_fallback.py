@@ -22,10 +22,10 @@ from drkit.common import state
 from drkit.common.errors import DrkitError, RestoreFailed, VaultConnectionLost, VerificationFailed
 from drkit.common.values import Ref
 from drkit.config.sections import Target
-from drkit.restore.planner import planned_sources
+from drkit.restore.engine.planner import planned_sources
+from drkit.restore.engine.report import RestoreReport
 from drkit.restore.rebuild.datastore import DatastoreArchive, upload_archive
 from drkit.restore.rebuild.node_setups import NodeSetups, WriteNodeFiles
-from drkit.restore.report import RestoreReport
 from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects

@@ -22,7 +22,7 @@ from psycopg import sql
 
 from drkit.common.values import from_document
 from drkit.config.loader import update_config
-from drkit.restore.rehearsal.record import save_record
+from drkit.restore.engine.rehearsal_record import save_record
 from drkit.service.console.known_requests import KNOWN_REQUESTS
 from drkit.service.console.server.console_app import create_app
 from drkit.service.console.server.login import issue_token

@@ -22,7 +22,7 @@ from drkit.cluster.kube.restore_record import build_restore_record
 from drkit.common import process
 from drkit.config.loader import ABSENT, edit_config, load_config, update_config
 from drkit.restore.cutover.fencing import MovedTraffic
-from drkit.restore.report import build_report
+from drkit.restore.engine.report import build_report
 from drkit.setup.adoption.switch_config import revert_config, switch_config
 from drkit.steps.results import GivenUp, StepResult
 from drkit_lab import postgres as lab_postgres

@@ -15,8 +15,8 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import KubeRefused, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import PlainReporter
+from drkit.restore.engine.report import RestoreReport
 from drkit.restore.refill.run import preview_refill, refill_cluster, resume_refill
-from drkit.restore.report import RestoreReport
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.request import RestoreRequest

@@ -14,11 +14,11 @@ import pytest
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.progress import PlainReporter
-from drkit.restore.prepare import prepare
-from drkit.restore.report_output import format_result
+from drkit.restore.engine.prepare import prepare
+from drkit.restore.engine.report_output import format_result
 from drkit.restore.undo import run as undo_run
-from drkit.restore.undo.gate_steps import connected_addresses
 from drkit.restore.undo.run import UndoResult
+from drkit.restore.workloads.gate_steps import connected_addresses
 from drkit.sources.objects.restore.steps import RestoreOwners
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.policies import Operation

@@ -20,9 +20,9 @@ from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.findings import Severity
 from drkit.common.progress import PlainReporter
 from drkit.restore import run
-from drkit.restore.undo import application_steps, gate_steps
 from drkit.restore.undo import run as undo_run
 from drkit.restore.undo.run import UndoResult
+from drkit.restore.workloads import application_steps, gate_steps
 from drkit.service.status.live_cluster import read_live_cluster
 from drkit.steps.base import StepCall
 from drkit.steps.executor import PlanExecutor

@@ -12,8 +12,8 @@ from typer.testing import CliRunner, Result
 from drkit.cli.main import app
 from drkit.config.loader import load_config
 from drkit.restore.cutover.fencing import MovedTraffic
+from drkit.restore.engine.report import build_report
 from drkit.restore.rebuild.provision import CreateNetwork
-from drkit.restore.report import build_report
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry, VaultsEntry, read_history
 from drkit.steps.restore_summaries import RunStatus

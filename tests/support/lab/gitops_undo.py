@@ -14,8 +14,8 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter, Task
+from drkit.restore.engine.report import RestoreReport
 from drkit.restore.gitops.rebuild_steps import PrepareReconcilers, ResumeUnchanged
-from drkit.restore.report import RestoreReport
 from drkit.restore.undo import run as undo_run
 from drkit.restore.undo.run import UndoResult
 from drkit.steps.request import RestoreRequest

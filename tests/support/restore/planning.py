@@ -8,9 +8,9 @@ from types import MappingProxyType
 from typing import Any
 
 from drkit.config.model import Config
-from drkit.restore.mode import choose_mode
-from drkit.restore.planner import complete_draft
-from drkit.restore.request_checks import check_options
+from drkit.restore.engine.mode import choose_mode
+from drkit.restore.engine.planner import complete_draft
+from drkit.restore.engine.request_checks import check_options
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_draft import PlanDraft

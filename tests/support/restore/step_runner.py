@@ -12,9 +12,9 @@ from typing import Any, ClassVar, Self
 from drkit.common.progress import PlainReporter
 from drkit.common.state_files import Journal
 from drkit.config.model import Config
-from drkit.restore.attempt import start_attempt
-from drkit.restore.open_backups import Backups
-from drkit.restore.report import RestoreReport
+from drkit.restore.engine.attempt import start_attempt
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.report import RestoreReport
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.give_up import run_or_give_up, run_with_deadline

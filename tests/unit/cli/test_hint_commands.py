@@ -18,9 +18,9 @@ from tests.support.hints import COMMAND, DRKIT, OPTION, find_command, loose_opti
 VALUE = "VALUE"
 """Stands for the part of an f-string that is known only at run time."""
 CHOOSING_BACKUPS = (
-    "restore/avoidable_losses.py",
-    "restore/open_backups.py",
-    "restore/resolve_request.py",
+    "restore/engine/avoidable_losses.py",
+    "restore/engine/open_backups.py",
+    "restore/engine/resolve_request.py",
     "sources/selectors.py",
     "vault/points/missing_archives.py",
     "vault/points/selection.py",

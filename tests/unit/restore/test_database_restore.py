@@ -26,9 +26,9 @@ from drkit.common.errors import (
 )
 from drkit.common.progress import PlainReporter
 from drkit.restore import extract_files
-from drkit.restore.open_backups import Backups
-from drkit.restore.planner import build_plan
-from drkit.restore.prepare import plan_restore
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.planner import build_plan
+from drkit.restore.engine.prepare import plan_restore
 from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.postgres.restore import database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from drkit.restore.estimate import RelayedData, RestoreEstimate, estimate_times, format_estimate
-from drkit.restore.step_times import StepTimes
+from drkit.restore.engine.estimate import RelayedData, RestoreEstimate, estimate_times, format_estimate
+from drkit.restore.engine.step_times import StepTimes
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreRequest

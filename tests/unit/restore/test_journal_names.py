@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 _PRINT_KNOWN_CLASSES = """
 import json
-from drkit.restore.previous_runs import import_steps
+from drkit.restore.engine.previous_runs import import_steps
 from drkit.steps import results
 import_steps()
 print(json.dumps(list(results._CLASSES)))

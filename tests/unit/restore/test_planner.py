@@ -14,10 +14,10 @@ from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, Pre
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.restore.cutover.update_dns import UpdateDns
+from drkit.restore.engine.request_checks import check_request
 from drkit.restore.rebuild.node_setups import WriteNodeFiles
 from drkit.restore.rebuild.node_steps import InstallK3s
 from drkit.restore.rebuild.provision import CreateMachine
-from drkit.restore.request_checks import check_request
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase, planned_loads
 from drkit.sources.volumes.steps import LoadVolume

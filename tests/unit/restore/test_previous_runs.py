@@ -9,8 +9,8 @@ import pytest
 
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import from_document, to_document
-from drkit.restore.previous_runs import find_conflicting, find_destroyable, find_resumable, read_previous
-from drkit.restore.rehearsals import list_rehearsals
+from drkit.restore.engine.previous_runs import find_conflicting, find_destroyable, find_resumable, read_previous
+from drkit.restore.rehearsal.removal import list_rehearsals
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.restore_journal import StatusEntry, read_history, record_status
 from drkit.steps.restore_summaries import PlanSummary, RestoreSummary, RunStatus, points_in_use

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from drkit.common.progress import NullTask, PlainReporter, TransferMeter
-from drkit.restore.listing import describe_selection
+from drkit.restore.engine.listing import describe_selection
 from drkit.steps.base import Step, StepCall
 from drkit.steps.progress import DataProgress, RestoreProgress
 from tests.support.builders import NOON

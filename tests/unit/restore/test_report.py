@@ -19,9 +19,9 @@ from drkit.cli.restore_output import format_plan
 from drkit.common.time_axis import GAP_WIDTH, TimeAxis
 from drkit.common.values import to_document
 from drkit.config.sections import ClusterConfig
-from drkit.restore import report as restore_report
-from drkit.restore import report_output
-from drkit.restore.report import AttemptReport, PlanPreview, RestoreReport
+from drkit.restore.engine import report as restore_report
+from drkit.restore.engine import report_output
+from drkit.restore.engine.report import AttemptReport, PlanPreview, RestoreReport
 from drkit.service.command_output import parse_output, summarize_run
 from drkit.service.status.restores import measures_rto, read_latest_restores
 from drkit.steps.base import RestorePlan, Step, StepCategory

@@ -11,8 +11,8 @@ from drkit.cluster import health_urls
 from drkit.common.errors import TargetNotEmpty
 from drkit.common.progress import PlainReporter
 from drkit.restore import run
-from drkit.restore.attempt import Attempt
 from drkit.restore.cutover.fencing import Fence
+from drkit.restore.engine.attempt import Attempt
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import journal_paths

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from drkit.common.progress import PlainReporter
 from drkit.config.model import Config
-from drkit.restore.rehearsals import stop_expired_rehearsals
+from drkit.restore.rehearsal.removal import stop_expired_rehearsals
 from tests.support.builders import NOON
 from tests.support.restore.step_runner import make_plan, write_journal
 

@@ -18,7 +18,7 @@ from drkit.cluster.declared_patches import PatchResult
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import to_document
-from drkit.restore.rehearsals import StoppedRehearsals
+from drkit.restore.rehearsal.removal import StoppedRehearsals
 from drkit.service.command_output import MAX_SUMMARY_LENGTH, CommandOutput, parse_output, summarize_run
 from drkit.setup.checks.run import CheckReport
 from drkit.vault.points.descriptor import SourceEntry

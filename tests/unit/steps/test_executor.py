@@ -31,7 +31,7 @@ from drkit.common.retries import Backoff
 from drkit.common.state_files import Journal
 from drkit.common.values import Ref, from_document, to_document
 from drkit.restore.cutover.update_dns import UpdatedDns
-from drkit.restore.report import RestoreReport, find_critical_path
+from drkit.restore.engine.report import RestoreReport, find_critical_path
 from drkit.sources.objects.restore.cnpg_objects import CreatedCluster
 from drkit.sources.postgres.restore.database_steps import LoadDatabase, LoadedDatabase
 from drkit.steps import executor

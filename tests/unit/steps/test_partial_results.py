@@ -11,7 +11,7 @@ import pytest
 
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import to_document
-from drkit.restore.report import RestoreReport
+from drkit.restore.engine.report import RestoreReport
 from drkit.steps.base import ConcurrencyLimit, StepCall
 from drkit.steps.results import StepResult
 from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan

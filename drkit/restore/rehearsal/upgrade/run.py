@@ -32,17 +32,17 @@ from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Value
 from drkit.common.waiting import poll
-from drkit.restore.prepare import prepare
+from drkit.restore.engine.prepare import prepare
+from drkit.restore.engine.report import RestoreReport
+from drkit.restore.engine.request_checks import get_target
 from drkit.restore.rehearsal.machines import open_rehearsal_cluster, rebuild, removing_machines
 from drkit.restore.rehearsal.production import read_backed_up_objects, read_production
+from drkit.restore.rehearsal.removal import rehearsing
 from drkit.restore.rehearsal.sites import PublicSite, plan_sites
 from drkit.restore.rehearsal.upgrade.data_changes import compare_data, read_data
 from drkit.restore.rehearsal.upgrade.k3s_release import require_upgrade, stage_release, start_release
 from drkit.restore.rehearsal.upgrade.manifest_file import apply_manifests
 from drkit.restore.rehearsal.upgrade.under_probes import ProbedUpgrade
-from drkit.restore.rehearsals import rehearsing
-from drkit.restore.report import RestoreReport
-from drkit.restore.request_checks import get_target
 from drkit.sources.objects.upgrade_effects import LOST_PATCH, UpgradeEffects
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from drkit.common.values import Timestamp, Value
 from drkit.config.sections import CLUSTER, DATABASES
-from drkit.restore.listing import ListedRestore, list_restores
+from drkit.restore.engine.listing import ListedRestore, list_restores
 from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.sources.kinds import content_of
 from drkit.steps.restore_summaries import journal_paths

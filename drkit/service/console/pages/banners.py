@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from drkit.common.values import Value
-from drkit.restore.listing import ListedRestore, list_running_restores
+from drkit.restore.engine.listing import ListedRestore, list_running_restores
 from drkit.service.console.request import ConsoleCall, ConsoleRequest
 from drkit.service.status.facts import ClusterHealth
 from drkit.service.status.live_cluster import read_cluster_health

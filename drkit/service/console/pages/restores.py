@@ -14,9 +14,9 @@ from typing import ClassVar
 from drkit.common.errors import NoSuchPoint
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
-from drkit.restore.listing import ListedRestore, RestoreState, list_restores
-from drkit.restore.previous_runs import read_restore
-from drkit.restore.report import RestoreReport, build_report
+from drkit.restore.engine.listing import ListedRestore, RestoreState, list_restores
+from drkit.restore.engine.previous_runs import read_restore
+from drkit.restore.engine.report import RestoreReport, build_report
 from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory
 from drkit.steps.restore_summaries import RunStatus, journal_paths

@@ -22,7 +22,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
 from drkit.config.sections import SOURCE_GROUPS
-from drkit.restore.listing import ListedRestore, RestoreState, list_restores
+from drkit.restore.engine.listing import ListedRestore, RestoreState, list_restores
 from drkit.service.console.pages.drills import read_runs
 from drkit.service.console.request import ConsoleCall, ConsoleRequest
 from drkit.sources.interfaces.continuous_archive import ContinuousStatus

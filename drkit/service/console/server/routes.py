@@ -22,7 +22,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.findings import Finding
 from drkit.common.pages import read_asset, render_page
 from drkit.common.user_time import parse_user_time
-from drkit.restore import report_output
+from drkit.restore.engine import report_output
 from drkit.restore.rehearsal.report import render_report as render_rehearsal_report
 from drkit.service.console.pages.application import ShowApplication
 from drkit.service.console.pages.browse import PAGE_SIZE, DiffPoints, FindItems, ListItems, ListPoints, ShowItem

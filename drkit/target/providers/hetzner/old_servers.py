@@ -1,6 +1,6 @@
 """Which Hetzner servers count as the old cluster's, and everything that a restore does to them.
 
-``drkit.restore.step_order`` decides when. No old server is ever deleted.
+``drkit.restore.engine.step_order`` decides when. No old server is ever deleted.
 
 - ``fence``, in the step of that name, removes them from the load balancer, cuts their power and detaches their volumes.
 - ``power_on`` starts them again, if the user gives up a move.

@@ -10,9 +10,9 @@ from datetime import datetime, timedelta
 import pytest
 
 from drkit.common.errors import PreflightFailed
+from drkit.restore.engine.rehearsal_record import ClusterShape, RehearsalRecord, group_checks
 from drkit.restore.rehearsal.due import ScheduledAttempt, decide_rehearsal
 from drkit.restore.rehearsal.forecast import Forecast
-from drkit.restore.rehearsal.record import ClusterShape, RehearsalRecord, group_checks
 from drkit.target.providers.base import HourlyPrice
 from tests.support.builders import NOON
 from tests.support.rehearsal_records import BROKEN_WIKI, ISOLATED_WIKI, SHAPE, rehearsed

@@ -8,7 +8,7 @@ from drkit.cli.rehearse_output import format_rehearsal
 from drkit.common.errors import VaultUnreachable
 from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
-from drkit.restore.rehearsal.record import (
+from drkit.restore.engine.rehearsal_record import (
     Aspect,
     Check,
     ClusterShape,

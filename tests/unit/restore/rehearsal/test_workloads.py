@@ -14,9 +14,9 @@ from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.values import Ref
+from drkit.restore.engine.rehearsal_record import Aspect, Check
 from drkit.restore.rehearsal.judge import STABLE_SECONDS, CheckHistory
 from drkit.restore.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds, read_log_end
-from drkit.restore.rehearsal.record import Aspect, Check
 from drkit.restore.rehearsal.workloads import check_workloads, find_own_pulls, seconds_to_crash
 from drkit.sources.objects.ready_pods import count_ready
 from drkit.sources.volumes.outside_storage import withheld_claims

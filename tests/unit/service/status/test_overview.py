@@ -14,7 +14,7 @@ import pytest
 
 from drkit.common.errors import NoRepository
 from drkit.common.findings import Finding
-from drkit.restore.rehearsal.record import Aspect, Check, group_checks
+from drkit.restore.engine.rehearsal_record import Aspect, Check, group_checks
 from drkit.service.console.mailbox import Mailbox
 from drkit.service.console.pages.application import ApplicationHistory, list_points
 from drkit.service.console.pages.banners import ListRunningRestores, ProbeCluster, ProbedCluster, RunningRestores

@@ -11,8 +11,8 @@ from drkit.backup.source_history import BackupHistory, DayMark
 from drkit.common import unreadable_records
 from drkit.common.findings import Finding
 from drkit.common.values import from_document, to_document
+from drkit.restore.engine.rehearsal_record import Check, RehearsalRecord, group_checks, save_record
 from drkit.restore.rehearsal.proof import read_results
-from drkit.restore.rehearsal.record import Check, RehearsalRecord, group_checks, save_record
 from drkit.service.monitor.alerts import SentAlert, alerts_from_status
 from drkit.service.monitor.prometheus import render_metrics
 from drkit.service.status.accepted_risks import record_acceptance, risk_name

@@ -23,7 +23,7 @@ from drkit.common.text_format import (
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
 from drkit.config.sections import LIVE_TARGET
-from drkit.restore.report import RestoreReport, open_tasks
+from drkit.restore.engine.report import RestoreReport, open_tasks
 from drkit.sources.kinds import content_of, plain_name
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.points.archive_names import point_time

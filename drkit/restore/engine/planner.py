@@ -23,12 +23,12 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.config.model import Config
-from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
-from drkit.restore.mode import rebuilding_kinds
-from drkit.restore.one_moment import describe_mismatches
-from drkit.restore.open_backups import Backups, other_vault_warnings
-from drkit.restore.select_sources import Selection, SourceSelector
-from drkit.restore.step_order import order_steps
+from drkit.restore.engine.avoidable_losses import find_avoidable_losses, is_decided
+from drkit.restore.engine.mode import rebuilding_kinds
+from drkit.restore.engine.one_moment import describe_mismatches
+from drkit.restore.engine.open_backups import Backups, other_vault_warnings
+from drkit.restore.engine.select_sources import Selection, SourceSelector
+from drkit.restore.engine.step_order import order_steps
 from drkit.sources.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import KINDS, continuous_kinds, kind_of
 from drkit.steps.base import RestorePlan, Step, sort_steps
@@ -206,7 +206,7 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
     if draft.mode is RestoreMode.DATABASES:
         _plan_sources(draft)
     else:
-        from drkit.restore import cluster_plan  # noqa: PLC0415 - slow to import
+        from drkit.restore.engine import cluster_plan  # noqa: PLC0415 - slow to import
 
         cluster_plan.plan_before_sources(draft)
         _plan_sources(draft)

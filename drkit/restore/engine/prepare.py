@@ -19,10 +19,10 @@ from dataclasses import dataclass
 
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.common.progress import Reporter
-from drkit.restore.open_backups import Backups, open_backups, remove_unused_recoveries
-from drkit.restore.planner import build_plan, empty_plan, with_recovery
-from drkit.restore.request_checks import check_request
-from drkit.restore.resolve_request import require_items, resolve_request
+from drkit.restore.engine.open_backups import Backups, open_backups, remove_unused_recoveries
+from drkit.restore.engine.planner import build_plan, empty_plan, with_recovery
+from drkit.restore.engine.request_checks import check_request
+from drkit.restore.engine.resolve_request import require_items, resolve_request
 from drkit.restore.undo.points import choose_points
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode, with_code

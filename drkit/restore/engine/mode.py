@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterable, Sequence
 from drkit.common.errors import NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.config.model import Config
 from drkit.config.sections import LiveTarget
-from drkit.restore.request_checks import refuse_rehearsal
-from drkit.restore.resolve_request import source_selectors
+from drkit.restore.engine.request_checks import refuse_rehearsal
+from drkit.restore.engine.resolve_request import source_selectors
 from drkit.sources.kinds import KINDS, find_kind
 from drkit.steps.request import RestoreMode, RestoreRequest
 

@@ -21,8 +21,8 @@ from drkit.cluster.workloads.cluster_pods import ClusterPods, belongs_to, descri
 from drkit.common import process, shutdown
 from drkit.common.errors import DrkitError
 from drkit.common.values import Ref
-from drkit.restore.undo.application_steps import HeldData, plan_application_steps
-from drkit.restore.undo.changed_images import list_changed_images
+from drkit.restore.workloads.application_steps import HeldData, plan_application_steps
+from drkit.restore.workloads.changed_images import list_changed_images
 from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase

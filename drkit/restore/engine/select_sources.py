@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
-from drkit.restore.mode import choose_mode, rebuilding_kinds
-from drkit.restore.one_moment import align_applications, with_aligned
-from drkit.restore.open_backups import Backups
-from drkit.restore.resolve_request import source_selectors
+from drkit.restore.engine.mode import choose_mode, rebuilding_kinds
+from drkit.restore.engine.one_moment import align_applications, with_aligned
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.resolve_request import source_selectors
 from drkit.sources.kinds import KINDS, kind_of
 from drkit.steps.plan_findings import gap_finding
 from drkit.steps.policies import Operation

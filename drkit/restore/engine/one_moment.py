@@ -15,8 +15,8 @@ from drkit.common.clock import format_timestamp
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_age, join_truncated
 from drkit.config.sections import CLUSTER, source_matches, source_prefix
-from drkit.restore.mode import rebuilding_kinds
-from drkit.restore.open_backups import Backups
+from drkit.restore.engine.mode import rebuilding_kinds
+from drkit.restore.engine.open_backups import Backups
 from drkit.sources.interfaces.source import Details
 from drkit.sources.kinds import content_of, continuous_kinds, group_by_application
 from drkit.steps.plan_findings import PlanCode

@@ -19,7 +19,7 @@ from drkit.cluster.topology import ClusterTopology
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
 from drkit.config.model import Config
-from drkit.restore.avoidable_losses import require_past_time
+from drkit.restore.engine.avoidable_losses import require_past_time
 from drkit.sources.interfaces.restorer import Restorer
 from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
 from drkit.steps.base import RestoreContext, RestorePlan

@@ -22,8 +22,8 @@ from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.restore.previous_runs import read_previous
-from drkit.restore.request_checks import get_target
+from drkit.restore.engine.previous_runs import read_previous
+from drkit.restore.engine.request_checks import get_target
 from drkit.restore.teardown import destroy_restore, read_points, require_unused
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus

@@ -11,7 +11,7 @@ from pathlib import Path
 from drkit.cluster import host_keys
 from drkit.config.model import Config
 from drkit.config.sections import SshConfig
-from drkit.restore.request_checks import get_target
+from drkit.restore.engine.request_checks import get_target
 from drkit.steps.plan_contents import Role
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.target.machines import CreatedMachine, target_ssh_settings

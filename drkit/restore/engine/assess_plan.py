@@ -27,11 +27,11 @@ from drkit.common.findings import Finding, Severity
 from drkit.config.in_pod import own_component
 from drkit.config.model import Config
 from drkit.config.sections import NEW_CLUSTER
-from drkit.restore.open_backups import Backups
-from drkit.restore.prepare import build_first_plan
-from drkit.restore.previous_runs import find_conflicting, read_previous
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.prepare import build_first_plan
+from drkit.restore.engine.previous_runs import find_conflicting, read_previous
+from drkit.restore.engine.request_checks import check_given_up
 from drkit.restore.rebuild.architecture import check_existing_machines
-from drkit.restore.request_checks import check_given_up
 from drkit.steps.base import RestorePlan
 from drkit.steps.executor import step_classes
 from drkit.steps.plan_findings import PlanCode, with_code

@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterator
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, UsageError
-from drkit.restore.open_backups import Backups
-from drkit.restore.undo.request import as_live_request, as_table_request, is_one_table
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.undo_request import as_live_request, as_table_request, is_one_table
 from drkit.sources.interfaces.restorer import Contents, TableRestorer
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.sources.selectors import ResolvedSelector, expand_selector, known_sources, resolve_archived, resolve_database

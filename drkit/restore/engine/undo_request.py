@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from drkit.common.errors import UsageError
 from drkit.config.sections import LIVE_TARGET
-from drkit.restore.request_checks import check_table_names
+from drkit.restore.engine.request_checks import check_table_names
 from drkit.sources.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import find_kind
 from drkit.sources.selectors import ResolvedSelector

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from drkit.restore.after_hooks import plan_after_hooks
 from drkit.restore.gitops.plan import plan_for_rebuild, plan_for_running_cluster
 from drkit.restore.move.steps import plan_move
 from drkit.restore.rebuild.node_plan import plan_nodes
 from drkit.restore.refill.steps import plan_refill
-from drkit.restore.undo.gate_steps import plan_gate
+from drkit.restore.workloads.after_hooks import plan_after_hooks
+from drkit.restore.workloads.gate_steps import plan_gate
 from drkit.steps.plan_draft import PlanDraft
 
 

@@ -14,8 +14,8 @@ from drkit.common.errors import DrkitError
 from drkit.common.text_format import format_age, format_size, format_table, printable
 from drkit.common.values import Timestamp, Value
 from drkit.config.sections import source_matches
-from drkit.restore.open_backups import Backups
-from drkit.restore.step_times import DEFAULT_BYTES_PER_SECOND, StepTimes
+from drkit.restore.engine.open_backups import Backups
+from drkit.restore.engine.step_times import DEFAULT_BYTES_PER_SECOND, StepTimes
 from drkit.steps.base import RestorePlan, Step, sort_steps
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.borg import BorgVault
@@ -71,7 +71,7 @@ def estimate_restore(backups: Backups, plan: RestorePlan) -> RestoreEstimate:
 
 
 def _estimate(backups: Backups, plan: RestorePlan) -> RestoreEstimate:
-    from drkit.restore.rehearsal.record import read_rehearsals  # noqa: PLC0415 - slow to import
+    from drkit.restore.engine.rehearsal_record import read_rehearsals  # noqa: PLC0415 - slow to import
 
     # A point that has only databases has no inventory.
     points = [backups.catalog.find(point_id) for point_id in sorted({planned.point for planned in plan.sources})]

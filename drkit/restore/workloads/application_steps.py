@@ -17,6 +17,7 @@ from drkit.cluster.health_urls import check_any_address, resolve_url
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.cluster.kube.resources import PODS, SECRETS
+from drkit.cluster.kube.restorable import is_generated_key
 from drkit.cluster.views.nodes import HOSTNAME_LABEL, NodeView
 from drkit.cluster.workloads.account_permissions import GENERATES_SECRETS, accounts_with, service_account
 from drkit.cluster.workloads.cluster_pods import (
@@ -32,7 +33,6 @@ from drkit.cluster.workloads.pod_specs import controller_identity, object_identi
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.health_section import HealthUrl
-from drkit.restore.refill.inventory import is_generated_key
 from drkit.sources.k3s.pinned_workloads import find_pinned_workloads
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.readiness import unready_reason

@@ -16,9 +16,9 @@ from pydantic import computed_field, field_validator
 from drkit.common import state
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import PreciseTimestamp, Timestamp, Value
-from drkit.restore.estimate import RestoreEstimate
-from drkit.restore.remaining_tasks import manual_tasks, pending_adoption
-from drkit.restore.step_times import StepTimes
+from drkit.restore.engine.estimate import RestoreEstimate
+from drkit.restore.engine.remaining_tasks import manual_tasks, pending_adoption
+from drkit.restore.engine.step_times import StepTimes
 from drkit.steps.base import RestorePlan, Step, StepCategory, sort_steps
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode, RestoreRequest

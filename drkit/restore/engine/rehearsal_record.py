@@ -21,7 +21,7 @@ from drkit.common.redaction import mask_document
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import format_duration, join_truncated
 from drkit.common.values import Timestamp, Value, to_document
-from drkit.restore.step_times import StepTimes
+from drkit.restore.engine.step_times import StepTimes
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode
 from drkit.vault.points.archive_names import slug

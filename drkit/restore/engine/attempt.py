@@ -19,10 +19,10 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.state_files import Journal
-from drkit.restore.open_backups import Backups, remove_unused_recoveries
-from drkit.restore.report import RestoreReport, build_report
-from drkit.restore.report_output import prepare_report_page, save_report
-from drkit.restore.waiting_pods import report_waiting_pods
+from drkit.restore.engine.open_backups import Backups, remove_unused_recoveries
+from drkit.restore.engine.report import RestoreReport, build_report
+from drkit.restore.engine.report_output import prepare_report_page, save_report
+from drkit.restore.engine.waiting_pods import report_waiting_pods
 from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import (
