@@ -14,8 +14,9 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from tests.histories.draw_disaster import DISASTERS
 from tests.histories.events import EVENTS
-from tests.histories.play import Failure, Log, Search, improvise, replay
+from tests.histories.play import Failure, Log, Play, Search, improvise, replay
 from tests.histories.reduce import reduce_failure
 from tests.histories.story import format_story, history_of, parse_story
 from tests.support import ROOT
@@ -35,6 +36,13 @@ def main() -> int:
     search.add_argument("--applications", type=int, default=24, help="the histories on each cluster")
     search.add_argument("--rounds", type=int, default=2, help="how often each history is backed up and repaired")
     search.add_argument("--without", action="append", default=[], choices=EVENTS, metavar="VERB", help="omit an event")
+    search.add_argument(
+        "--disasters",
+        nargs="*",
+        choices=DISASTERS,
+        metavar="KIND",
+        help=f"give each cluster one of {', '.join(DISASTERS)}",
+    )
     search.add_argument("--reduce", type=int, default=1, metavar="N", help="reduce this many failures at the end")
 
     commands.add_parser("replay", help="play a story, and show drkit's output").add_argument("story", type=Path)
@@ -57,7 +65,10 @@ def main() -> int:
 
 
 def _fuzz(options: argparse.Namespace) -> int:
-    search = Search(applications=options.applications, rounds=options.rounds, left_out=options.without)
+    disasters = DISASTERS if options.disasters == [] else options.disasters or ()
+    search = Search(
+        applications=options.applications, rounds=options.rounds, left_out=options.without, disasters=disasters
+    )
     seed = options.seed
     started = time.monotonic()
     checked: Counter[str] = Counter()
@@ -73,9 +84,10 @@ def _fuzz(options: argparse.Namespace) -> int:
             broken_rigs += 1
         else:
             checked += play.checked
-            checked["histories"] += sum(length >= _MIN_EVENTS for length in play.history_lengths)
+            checked["histories"] += sum(play.has_disaster or length >= _MIN_EVENTS for length in play.history_lengths)
             (_OUTPUT / f"{seed}.story").write_text(format_story(play.story))
             failures |= {_store(seed, failure): failure for failure in play.failures.values()}
+            _summarize(seed, play)
 
         elapsed = (time.monotonic() - started) / 60
         _say(f"seed {seed}: {checked['histories']} histories and {len(failures)} failures after {elapsed:.1f} min")
@@ -97,8 +109,22 @@ def _store(seed: int, failure: Failure) -> Path:
     file = _OUTPUT / f"{seed}-{application or 'setup'}.story"
     file.write_text(_describe(failure) + format_story(history_of(application, failure.story)))
 
-    _say(f"{file}\n{_describe(failure)}")
     return file
+
+
+def _summarize(seed: int, play: Play) -> None:
+    """Print the disaster of a cluster, and one example for each broken promise."""
+    if play.has_disaster:
+        shared = [str(event).removeprefix("owner: ") for event in play.story if not event.applications]
+        _say(f"seed {seed}: {'; '.join(shared)}")
+    if play.world.recovery.is_broken:
+        _say(f"seed {seed}: no hint has led to a healthy cluster; see {_OUTPUT}/{seed}.log")
+
+    violations = play.world.owner.violations
+    for promise in dict.fromkeys(violation.promise for violation in violations):
+        broken = [violation for violation in violations if violation.promise is promise]
+        story = _OUTPUT / f"{seed}-{broken[0].application or 'setup'}.story"
+        _say(f"broken {len(broken)} times: {promise}\n  {broken[0].description}\n  {story}")
 
 
 def _reduce(failure: Failure, file: Path) -> None:

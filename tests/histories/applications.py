@@ -101,6 +101,8 @@ class Application:
     storage: str = "claim"
     database: str = "none"
     node: str = SERVER
+    node_label: str = HOSTNAME_LABEL
+    """The label by which its workloads select that node."""
     outside_url: str = ""
     """The address of its database, if that is outside the cluster."""
     is_busy: bool = False
@@ -219,7 +221,7 @@ class Application:
             "terminationGracePeriodSeconds": 10 if name == "db" else 1,
         }
         if self.is_pinned or name == "db":
-            pod["nodeSelector"] = {HOSTNAME_LABEL: self.node}  # type: ignore[assignment]
+            pod["nodeSelector"] = {self.node_label: self.node}  # type: ignore[assignment]
 
         labels = {"app": name}
         template = {"metadata": {"labels": labels}, "spec": pod}

@@ -7,7 +7,7 @@ import shlex
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,6 +23,7 @@ from tests.support.hints import find_command, options_of
 from tests.support.site import DRKIT
 
 CLUSTER_NAME = "k3s"
+DEAD_ENDS = "repairs that no hint has completed"
 
 _DURATION = re.compile(r"[\d.]+ (s|min)\b")
 _MAX_HINTS = 2
@@ -73,8 +74,7 @@ class Owner:
 
         started = time.monotonic()
         with self.streaming(words) as streamed:
-            status, output = self._execute(words, self.home, kill)
-        self.log(f"$ {words}\n{output}exit {status} after {time.monotonic() - started:.1f} s")
+            status, output = self.execute(words, kill=kill)
 
         if after and "--resume" in words:  # its changes were listed when it started
             output = after.output + output
@@ -93,7 +93,7 @@ class Owner:
         )
 
         self._store_new_keys()
-        self._report(self._judge(command, opened_before))
+        self.report(self._judge(command, opened_before))
         return command
 
     def follow_hints(self, command: Command, choice: int) -> Command:
@@ -111,7 +111,7 @@ class Owner:
             else:
                 before = self.observe()
                 self._kubectl(*chosen)
-                self._report(self.judge.judge_hint(before, self.observe()))
+                self.report(self.judge.judge_hint(before, self.observe()))
 
                 command = self.run(*command.words.words, after=command)
 
@@ -127,7 +127,21 @@ class Owner:
             else:
                 self._kubectl(*arguments)
 
-        self._report(self.judge.judge_revert(undo, self.observe()))
+        self.report(self.judge.judge_revert(undo, self.observe()))
+
+    def execute(
+        self, words: Words, *, kill: KillMoment | Callable[[], bool] | None = None, confirms: bool = True
+    ) -> tuple[int, str]:
+        """Run drkit without the judge, and return its exit status and its output.
+
+        Args:
+            kill: a moment, or a function that is called again and again until it returns True.
+        """
+        started = time.monotonic()
+        status, output = self._execute(words, self.home, kill, confirms=confirms)
+
+        self.log(f"$ {words}\n{output}exit {status} after {time.monotonic() - started:.1f} s")
+        return status, output
 
     def observe(self) -> State:
         self.cluster.settle()
@@ -145,14 +159,16 @@ class Owner:
         if command.says_safe:
             yield from self.judge.judge_safe(command, self._open_keys().values())
 
-    def _report(self, violations: Iterator[Violation]) -> None:
+    def report(self, violations: Iterable[Violation]) -> None:
         for violation in violations:
             self.log(f"VIOLATION of {violation.promise.name}: {violation.description}")
             self.violations.append(violation)
 
-    def _execute(self, words: Words, home: Path, kill: KillMoment | None = None) -> tuple[int, str]:
+    def _execute(
+        self, words: Words, home: Path, kill: KillMoment | Callable[[], bool] | None = None, *, confirms: bool = True
+    ) -> tuple[int, str]:
         asks = "--confirm" in options_of(find_command(words.words)[0]) and "--confirm" not in words
-        argv = [DRKIT, *words.words, *(("--confirm", CLUSTER_NAME) if asks else ())]
+        argv = [DRKIT, *words.words, *(("--confirm", CLUSTER_NAME) if asks and confirms else ())]
         environment = {**self.environment, "HOME": str(home)}
 
         status, out, err = run_forked(
@@ -197,7 +213,7 @@ class Owner:
 class _Killer:
     """Decides when the owner kills a command: at the chosen moment, or when it has only been waiting for too long."""
 
-    def __init__(self, moment: KillMoment | None) -> None:
+    def __init__(self, moment: KillMoment | Callable[[], bool] | None) -> None:
         self._moment = moment
         self._text_seen: float | None = None
         self._progress = ""
@@ -206,7 +222,9 @@ class _Killer:
     def __call__(self, output: str) -> bool:
         now = time.monotonic()
 
-        if self._moment and self._moment.text in output:
+        if callable(self._moment) and self._moment():
+            return True
+        if isinstance(self._moment, KillMoment) and self._moment.text in output:
             self._text_seen = self._text_seen or now
             return now >= self._text_seen + self._moment.seconds
 

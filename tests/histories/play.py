@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from tests.histories.applications import Application
+from tests.histories.draw_disaster import draw_disaster
 from tests.histories.events import EVENTS, EventType, Role
 from tests.histories.judge.invariants import Violation
 from tests.histories.story import Event, history_of
@@ -49,11 +50,15 @@ class Play:
     def history_lengths(self) -> list[int]:
         return [len(history_of(name, self.story)) for name in self.world.applications]
 
+    @property
+    def has_disaster(self) -> bool:
+        return any(EVENTS[event.verb].role is Role.DISASTER for event in self.story)
+
     def happen(self, event: Event) -> bool:
         """Return whether the event was possible."""
         names = tuple(name for name in event.applications if name not in self.failures)
         has_ended = "" in self.failures or (event.applications and not names)
-        if has_ended:
+        if has_ended or (names and self.world.recovery.is_broken):
             return False
 
         # Applications are independent, so one waits only for its own earlier change.
@@ -106,12 +111,18 @@ class Search:
     """Each round has a backup, mistakes and repairs."""
     left_out: Collection[str]
     """The verbs of the events that are not drawn."""
+    disasters: Sequence[str] = ()
+    """The kinds from which each cluster gets one, in place of the rounds."""
 
 
 def improvise(seed: int, search: Search, log: Log) -> Play:
     """Play random histories."""
     with new_play(log) as play:
-        _Generator(play, seed, search).run()
+        if search.disasters:
+            for event in draw_disaster(seed, search.applications, search.disasters):
+                play.happen(event)
+        else:
+            _Generator(play, seed, search).run()
 
     return play
 

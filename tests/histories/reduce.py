@@ -13,7 +13,7 @@ from tests.histories.events import EVENTS, Role
 from tests.histories.play import Failure, Log, replay
 from tests.histories.story import Event, history_of
 
-_INDISPENSABLE = ("set-up", "deploy")
+_INDISPENSABLE = ("set-up", "deploy", "start-cluster", "install")
 
 
 def reduce_failure(failure: Failure, seconds: float, log: Log) -> list[Event] | None:

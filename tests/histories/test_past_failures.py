@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.histories.events.repairs import DEAD_ENDS
+from tests.histories.owner import DEAD_ENDS
 from tests.histories.play import replay
 from tests.histories.story import parse_story
 from tests.support.stages import variants

@@ -26,8 +26,10 @@ from tests.histories.judge.invariants import Judge
 from tests.histories.judge.state import PRODUCTION, Observer, applications_in
 from tests.histories.judge.vaults import VaultReader
 from tests.histories.owner import Owner
+from tests.histories.recovery import Recovery
 from tests.histories.rig import forked_agent
-from tests.histories.rig.cluster import DATABASE_ACCOUNT, Cluster, boot_staging, connect, mariadb_prefix
+from tests.histories.rig.cluster import Cluster, Shape, boot_staging, connect, mariadb_prefix
+from tests.histories.rig.machines import DATABASE_ACCOUNT, Hetzner, Provider
 from tests.support.derived_keys import DerivedKeys
 from tests.support.forked_borg import fork_guarded_borg, fork_served_borg, run_fork_server
 from tests.support.hollow.servers import HollowServer, hollow_network
@@ -37,7 +39,7 @@ _STREAM_SECONDS = 0.5
 
 
 class World:
-    """A new cluster, on which drkit has not been set up yet. It ends with ``stack``."""
+    """A network with the owner's machine, and soon a cluster. It ends with ``stack``."""
 
     def __init__(self, stack: ExitStack, log: Callable[[str], None]) -> None:
         self._stack = stack
@@ -55,8 +57,8 @@ class World:
 
         programs = DatabasePrograms(environment=_program_variables())
         self.network = stack.enter_context(hollow_network(home))
-        self.cluster = Cluster(self.network)
-        self.observer = Observer(programs=programs, clusters={PRODUCTION: self.cluster.api}, disks=self.cluster.disks)
+        self.cluster = Cluster()
+        self.observer = Observer(programs=programs, clusters={}, disks=self.cluster.disks)
 
         inbox = stack.enter_context(sink())
         environment = {
@@ -80,6 +82,17 @@ class World:
             prepare_process=partial(forked_agent.use_forked_agents, local_python),
             log=log,
         )
+        self.recovery = Recovery(self.owner, self.applications, self.new_value)
+
+    def start_cluster(self, shape: Shape, *, at_hetzner: bool = False) -> None:
+        if not shape.has_etcd:
+            self.network.add_kine()
+
+        provider = Hetzner(self.network, self.owner.home, self._stack) if at_hetzner else Provider(self.network)
+        self.owner.environment.update(provider.environment)
+
+        self.cluster.start(provider, shape)
+        self.observer.clusters[PRODUCTION] = self.cluster.api
 
     def new_value(self, subject: str, kind: str = "written") -> str:
         """Return a value that no other write has."""

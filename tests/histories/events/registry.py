@@ -23,6 +23,8 @@ class Role(Enum):
     """The owner runs one command for any number of applications."""
     SETUP = auto()
     """Something happens to the entire setup. The function gets no application."""
+    DISASTER = auto()
+    """The owner repairs, moves or rebuilds the cluster. The generator of disasters places it by name."""
 
 
 @dataclass(frozen=True, kw_only=True)

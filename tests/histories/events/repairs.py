@@ -11,11 +11,10 @@ from tests.histories.events.registry import Role, event
 from tests.histories.hints import suggested_commands, warning_hints
 from tests.histories.judge.command import Command
 from tests.histories.judge.state import applications_in
-from tests.histories.owner import KillMoment
+from tests.histories.owner import DEAD_ENDS, KillMoment
 from tests.histories.world import World
 
 HINT_CHOICES = ("0", "1", "2")
-DEAD_ENDS = "repairs that no hint has completed"
 
 _ENDINGS = (
     "done",

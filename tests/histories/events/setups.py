@@ -14,7 +14,7 @@ from tests.histories.hints import problem_hints
 from tests.histories.judge.command import Words
 from tests.histories.judge.state import PRODUCTION
 from tests.histories.owner import CLUSTER_NAME, KillMoment
-from tests.histories.rig.cluster import WORKER
+from tests.histories.rig.cluster import WORKER, Shape
 from tests.histories.world import World
 from tests.support.hollow.servers import HollowServer
 
@@ -26,18 +26,22 @@ _MERGED_STARTS = ("status accept risk/", "status accept smaller/", "init")
 @event(Role.FIXED, nodes=("1", "2", "2", "2"))
 def set_up(world: World, *, nodes: str) -> bool:
     """Run ``drkit init`` for the cluster, and accept the risks that keep it from being SAFE."""
-    if nodes == "2":
-        world.cluster.add_worker()
+    world.start_cluster(Shape(workers=int(nodes) - 1))
 
-    _write_kubeconfig(world, {PRODUCTION: world.cluster.server}, PRODUCTION)
     spares = [f"--spare={world.network.boot(f'spare-{node}').address}" for node in world.cluster.nodes]
-    options = (f"--name={CLUSTER_NAME}", f"--vault={world.directory}/vault", "--no-traffic", *spares)
-
-    for arguments in (("init", *_INIT_OPTIONS, *options), ("status", "accept", "risk/no-rehearsal")):
+    for arguments in (prepare_init(world, *spares), ("status", "accept", "risk/no-rehearsal")):
         command = world.owner.run(*arguments)
         assert command.status == 0, command.output
 
     return True
+
+
+def prepare_init(world: World, *options: str) -> tuple[str, ...]:
+    """Give the owner a kubeconfig, and return the arguments of the first ``drkit init``."""
+    _write_kubeconfig(world, {PRODUCTION: world.cluster.server}, PRODUCTION)
+    own = (f"--name={CLUSTER_NAME}", f"--vault={world.directory}/vault", "--no-traffic")
+
+    return ("init", *_INIT_OPTIONS, *own, *options)
 
 
 @event(Role.FIXED)

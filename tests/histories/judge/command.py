@@ -127,7 +127,7 @@ class Command:
 
     @property
     def saved_points(self) -> set[str]:
-        return set(re.findall(rf"is saved in backup ({_POINT})", self.output))
+        return saved_points(self.output)
 
     @property
     def sealed_points(self) -> set[str]:
@@ -173,6 +173,11 @@ class Command:
         losses = re.findall(r"the last (\d+) (s|min|h)\b", statement)
 
         return max(((int(number) + 1) * _SECONDS[unit] for number, unit in losses), default=0)
+
+
+def saved_points(output: str) -> set[str]:
+    """Return the backups in which drkit has announced that it has saved something."""
+    return set(re.findall(rf"(?:is|are) saved in backup ({_POINT})", output))
 
 
 def mentions(line: str, name: str) -> bool:

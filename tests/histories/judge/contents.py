@@ -144,6 +144,7 @@ def _read_sqlite(file: Path) -> Values:
 KINDS = {
     "Namespace": "/api/v1/namespaces",
     "ConfigMap": "/api/v1/configmaps",
+    "Secret": "/api/v1/secrets",
     "Service": "/api/v1/services",
     "PersistentVolumeClaim": "/api/v1/persistentvolumeclaims",
     "PersistentVolume": "/api/v1/persistentvolumes",

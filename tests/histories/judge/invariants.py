@@ -1,4 +1,4 @@
-"""The five promises that every command must keep. ``docs/design/histories.md`` states them."""
+"""The promises, and the checks of the commands on a healthy cluster. ``docs/design/histories.md`` states them."""
 
 from __future__ import annotations
 
@@ -25,6 +25,14 @@ class Promise(StrEnum):
     AS_ASKED = "the result is what was asked for"
     VERIFIED = "a damaged database is never called verified"
     RECOVERABLE = "SAFE means recoverable"
+    NOT_LOST = "a value is live, saved, or named as lost with a machine that did not answer"
+    CARRIED_OVER = "what drkit could reach is in use afterwards"
+    RESTORED = "after a recovery, each application serves what its backup has"
+    NO_OLDER_IMAGE = "no older image starts on newer data"
+    JOB_RUNS_ONCE = "a daily job does not run twice in a move"
+    CLOSED = "nothing that drkit has opened stays open"
+    OUTAGE_NAMED = "a site goes down only if the question said so"
+    REVERTED = "after a teardown, the earlier state is back"
 
 
 @dataclass(frozen=True)
@@ -100,7 +108,7 @@ class Judge:
 
         for volume in before.volumes:
             if lost := _NOTHING.union(*before.files_of(volume).values()) - after.values:
-                description = f"the hint has destroyed {_examples(lost)} in {volume.name}"
+                description = f"the hint has destroyed {examples(lost)} in {volume.name}"
                 yield Violation(Promise.SAVED, application_in(volume.name), description)
 
     def judge_keys(self, opened_before: Mapping[str, set[str]], opened: Mapping[str, set[str]]) -> Iterator[Violation]:
@@ -108,7 +116,7 @@ class Judge:
         for key, points in opened_before.items():
             self.checked["recovery keys"] += 1
             if lost := points - opened[key]:
-                yield Violation(Promise.SAVED, "", f"the recovery key {key} no longer opens {_examples(lost)}")
+                yield Violation(Promise.SAVED, "", f"the recovery key {key} no longer opens {examples(lost)}")
 
     def judge_safe(self, status: Command, recovered: Iterable[Path]) -> Iterator[Violation]:
         """Yield the old writes that do not come back.
@@ -129,7 +137,7 @@ class Judge:
             self.checked["values under SAFE"] += len(wanted)
             self.checked["applications under SAFE"] += 1
             if missing := vaults.missing(application, wanted, entries):
-                yield Violation(Promise.RECOVERABLE, application, f"no recovery key brings back {_examples(missing)}")
+                yield Violation(Promise.RECOVERABLE, application, f"no recovery key brings back {examples(missing)}")
 
     def _check_saved(self, command: Command, saved: list[Entry]) -> Iterator[Violation]:
         remaining = command.after.values
@@ -148,12 +156,12 @@ class Judge:
         for application, values in _by_application(removed).items():
             self.checked["removed values"] += len(values)
             if lost := self.vaults.missing(application, values, saved):
-                yield Violation(Promise.SAVED, application, f"neither live nor in a named backup: {_examples(lost)}")
+                yield Violation(Promise.SAVED, application, f"neither live nor in a named backup: {examples(lost)}")
 
     def _check_kept(self, remaining: set[str]) -> Iterator[Violation]:
         self.checked["backups after a prune"] += len(self._promised_points)
         if lost := self._promised_points - remaining:
-            yield Violation(Promise.SAVED, "", f"the prune has removed {_examples(lost)}")
+            yield Violation(Promise.SAVED, "", f"the prune has removed {examples(lost)}")
 
     def _check_previewed(self, command: Command) -> Iterator[Violation]:
         listed = [line for line in command.preview if not line.startswith(_HARMLESS_CHANGES)]
@@ -181,7 +189,7 @@ class Judge:
         for application, wanted in _by_application(command.before.protected()).items():
             self.checked["values in backups"] += len(wanted)
             if missing := self.vaults.missing(application, wanted, sealed):
-                yield Violation(Promise.AS_ASKED, application, f"the backup does not have {_examples(missing)}")
+                yield Violation(Promise.AS_ASKED, application, f"the backup does not have {examples(missing)}")
 
     def _check_verified(self, command: Command, backed_up: State) -> Iterator[Violation]:
         """Yield each damaged database that both the newest backup and the cluster have, and that is not named."""
@@ -369,10 +377,10 @@ def _compare(expected: Values, found: Values) -> str:
     missing = _without_streams(expected - found)
     surplus = _without_streams(found - expected)
 
-    return f"should have {_examples(missing)}, and has {_examples(surplus)} instead"
+    return f"should have {examples(missing)}, and has {examples(surplus)} instead"
 
 
-def _examples(values: Iterable[str]) -> str:
+def examples(values: Iterable[str]) -> str:
     ordered = sorted(values)
     more = f" and {len(ordered) - _MAX_EXAMPLES} more" if len(ordered) > _MAX_EXAMPLES else ""
 

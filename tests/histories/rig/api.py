@@ -17,6 +17,8 @@ Object = dict[str, Any]
 
 _RECONNECT_SECONDS = 0.5
 _REQUEST_SECONDS = 60.0
+_IDLE_SECONDS = 10.0
+"""A watch that is silent for this long starts again, because its network may have failed."""
 
 
 class OwnersClient(NodeApiClient):
@@ -24,6 +26,7 @@ class OwnersClient(NodeApiClient):
 
     def __init__(self, server: str, authority: Path, stem: Path) -> None:
         super().__init__(server, authority, stem)
+        self._context.check_hostname = False  # a certificate need not name the public address of its server
         self._lock = threading.Lock()
         self._connection = http.client.HTTPSConnection(
             self._host, self._port, timeout=_REQUEST_SECONDS, context=self._context
@@ -38,11 +41,20 @@ class OwnersClient(NodeApiClient):
                 status, content = self._exchange(method, path, payload, headers)
             except (OSError, http.client.HTTPException):  # the API server closes an idle connection
                 self._connection.close()
-                status, content = self._exchange(method, path, payload, headers)
+                status, content = self._exchange_again(method, path, payload, headers)
 
         if status >= http.client.BAD_REQUEST:
             raise NodeApiError(f"{method} {path}: {status} {content.decode()}", status)
         return content
+
+    def _exchange_again(
+        self, method: str, path: str, payload: str | None, headers: dict[str, str]
+    ) -> tuple[int, bytes]:
+        try:
+            return self._exchange(method, path, payload, headers)
+        except (OSError, http.client.HTTPException) as error:
+            self._connection.close()
+            raise NodeApiError(f"the API server at {self._host} is unreachable: {error}") from error
 
     def _exchange(self, method: str, path: str, payload: str | None, headers: dict[str, str]) -> tuple[int, bytes]:
         self._connection.request(method, path, payload, headers)
@@ -58,7 +70,7 @@ def watch(api: NodeApiClient, path: str, reconnects: Callable[[], bool] = lambda
         path: a collection, with the query ``watch=true``.
     """
     while reconnects():
-        connection = http.client.HTTPSConnection(api._host, api._port, context=api._context)
+        connection = http.client.HTTPSConnection(api._host, api._port, timeout=_IDLE_SECONDS, context=api._context)
         with closing(connection), suppress(OSError, http.client.HTTPException):
             connection.request("GET", path)
 

@@ -5,84 +5,153 @@ from __future__ import annotations
 import json
 import shlex
 import shutil
-import subprocess
-import sys
-import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 from drkit_lab.k3s.standin import paths
 from drkit_lab.k3s.standin.api_clients import NodeApiClient, NodeApiError
 from drkit_lab.packages import ensure_debian_files
-from tests.histories.rig import forked_agent, kubelet, local_path
-from tests.histories.rig.api import Object, OwnersClient, watch
-from tests.support import ROOT
+from tests.histories.rig import local_path
+from tests.histories.rig.api import Object, OwnersClient
+from tests.histories.rig.machines import Machine, Provider
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.kube.database_servers import MARIADB
 from tests.support.waiting import until
 
 SERVER = "one"
 WORKER = "two"
+NODE_NAMES = (SERVER, WORKER, "three")
 RETAINING_CLASS = "local-path-retain"
 MARIADB_ON_NODE = "/usr/local/mariadb"
-DATABASE_ACCOUNT = "database:*:999:999::/tmp:/bin/sh\n"
+PLACE_LABEL = "histories/place"
+"""The owner's own label. Its value is the first name of a node, and stays with each replacement."""
 
 _TOKEN = "a-token"
-_AGENT_UNIT = f"[Service]\nExecStart=env -i {sys.executable} -m {forked_agent.__name__}\n"
 _SETTLE_SECONDS = 120
 _CRASH_LOOP_RESTARTS = 2
 _STUCK_SECONDS = 2.0
 """A pod that has no node after this time counts as one that cannot get any."""
 
 # The controllers' limits on requests would make many applications wait for each other.
-_CONTROLLER_OPTIONS = ["leader-elect=false", "kube-api-qps=500", "kube-api-burst=500"]
+_CONTROLLER_OPTIONS = ["kube-api-qps=500", "kube-api-burst=500"]
+_MANAGER_OPTIONS = ["pvclaimbinder-sync-period=1s", "node-monitor-period=1s", "node-monitor-grace-period=12s"]
+_ETCD_SETTINGS = {"cluster-init": True, "etcd-arg": ["unsafe-no-fsync=true"]}
 _SERVER_SETTINGS = {
-    "cluster-init": True,
     "token": _TOKEN,
     "disable": ["coredns"],
-    "etcd-arg": ["unsafe-no-fsync=true"],
-    "kube-scheduler-arg": _CONTROLLER_OPTIONS,
-    "kube-controller-manager-arg": [*_CONTROLLER_OPTIONS, "pvclaimbinder-sync-period=1s"],
     # The kubelet's stand-in speaks WebSocket, and no SPDY.
     "kube-apiserver-arg": ["feature-gates=TranslateStreamCloseWebsocketRequests=false"],
 }
 
 
-class Cluster:
-    """Production: a server, and perhaps a worker."""
+@dataclass(frozen=True, kw_only=True)
+class Shape:
+    servers: int = 1
+    workers: int = 0
+    has_etcd: bool = True
+    """Otherwise the datastore is SQLite."""
 
-    def __init__(self, network: HollowNetwork) -> None:
-        self._network = network
+
+class Cluster:
+    """Production. It has no node before ``start``."""
+
+    provider: Provider
+    api: NodeApiClient
+    server: HollowServer
+    """The k3s server that ``api`` leads to."""
+
+    def __init__(self) -> None:
         self._unscheduled_since: dict[str, float] = {}
 
-        self.nodes: dict[str, HollowServer] = {}
+        self.members: dict[str, Machine] = {}
+        """The machine of each node, by the hostname with which volumes select it."""
         self.disks: dict[str, Path] = {}
         """The root directory of each living node."""
 
-        self.server = self._boot(SERVER)
-        self.server.start_k3s(_SERVER_SETTINGS)
-        self.api = connect(self.server)
+    @property
+    def nodes(self) -> dict[str, HollowServer]:
+        return {name: self.members[name].server for name in self.disks}
 
-        self._control("persistentvolumeclaims", local_path.provision)
-        self._control("persistentvolumes", local_path.reclaim)
+    def start(self, provider: Provider, shape: Shape) -> None:
+        self.provider = provider
+        names = NODE_NAMES[: shape.servers + shape.workers]
+
+        # Only several servers need a leader, and a missed lease would restart k3s.
+        controllers = [*_CONTROLLER_OPTIONS, f"leader-elect={shape.servers > 1}"]
+        server_settings = {
+            **_SERVER_SETTINGS,
+            **(_ETCD_SETTINGS if shape.has_etcd else {}),
+            "kube-scheduler-arg": controllers,
+            "kube-controller-manager-arg": [*controllers, *_MANAGER_OPTIONS],
+        }
+
+        self.server = self._start_node(SERVER, "k3s", server_settings)
+        self.api = connect(self.server)
+        local_path.grant_access(self.api)
         self._add_retaining_class()
-        self._wait_for_node(SERVER)
+
+        joining = {"server": f"https://{self.server.private_address or self.server.address}:6443", "token": _TOKEN}
+        for name in names[1 : shape.servers]:
+            self._start_node(name, "k3s", {**server_settings, "cluster-init": False, **joining})
+        for name in names[shape.servers :]:
+            self._start_node(name, "k3s-agent", joining)
+
+        for name in names:
+            self._wait_for_node(name)
 
         # k3s labels its node some time after it has registered.
-        until(lambda: self.server.objects("nodes --selector=node-role.kubernetes.io/control-plane"), _SETTLE_SECONDS)
+        servers = "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane"
+        until(lambda: len(self.list(servers)) == shape.servers, _SETTLE_SECONDS, every=0.25)
 
-    def add_worker(self) -> None:
-        settings = {"server": f"https://{self.server.address}:6443", "token": _TOKEN}
-        self._boot(WORKER).start_k3s(settings, "k3s-agent")
-        self._wait_for_node(WORKER)
+    def locate(self) -> bool:
+        """Find the cluster's API server and its machines, which drkit may have replaced. Return whether it has an API.
+
+        If two clusters answer, the one on the newer machine counts.
+        """
+        for machine in reversed(self.provider.machines):
+            if not (machine.answers and machine.is_server):
+                continue
+
+            with suppress(NodeApiError, OSError):
+                api = connect(machine.server)
+                nodes = (api.get("/api/v1/nodes") or {})["items"]
+
+                self.api = api
+                self.server = machine.server
+                self._find_members(nodes)
+                return True
+
+        return False
+
+    def _find_members(self, nodes: Sequence[Object]) -> None:
+        # A replacement may have the address of a machine that is off.
+        machines = sorted(self.provider.machines, key=lambda machine: machine.server.is_on)
+        by_address = {address: machine for machine in machines for address in machine.addresses}
+
+        self.members.clear()
+        for node in nodes:
+            addresses = [item["address"] for item in node["status"].get("addresses", ())]
+            if machine := next((by_address[address] for address in addresses if address in by_address), None):
+                self.members[node["metadata"]["labels"][local_path.HOSTNAME_LABEL]] = machine
+
+        self.disks.clear()
+        self.disks.update({name: machine.root for name, machine in self.members.items() if machine.server.is_on})
+
+    def ready_members(self) -> Collection[Machine]:
+        """Return the machines whose nodes the API server reports as ready."""
+        ready = [node["metadata"]["labels"] for node in self.list("/api/v1/nodes") if is_node_ready(node)]
+        names = {labels[local_path.HOSTNAME_LABEL] for labels in ready}
+
+        return [machine for name, machine in self.members.items() if name in names]
 
     def lose_worker(self) -> None:
         """Cut the worker's power, and remove its Node and its pods as the owner would."""
         del self.disks[WORKER]
-        self.nodes.pop(WORKER).lose()
+        self.members.pop(WORKER).server.lose()
 
         self.api.delete(f"/api/v1/nodes/{WORKER}")
         self.kubectl("delete", "pods", "--all-namespaces", "--force", f"--field-selector=spec.nodeName={WORKER}")
@@ -104,11 +173,9 @@ class Cluster:
 
     def run_in_pod(self, namespace: str, workload: str, script: str) -> bool:
         """Return whether a running pod of the workload has run the script to its end."""
-        for name, disk in self.disks.items():
-            for entrance in (disk / kubelet.ENTRANCES.relative_to("/") / namespace).glob(f"{workload}-*"):
-                argv = ["nsenter", f"--target={self.nodes[name].pid}", "--mount", "--pid"]
-                argv += ["sh", f"/{entrance.relative_to(disk)}", "sh", "-ec", script]
-                return subprocess.run(argv, capture_output=True, check=False).returncode == 0
+        for name in self.disks:
+            if (namespace, workload) in self.members[name].running_pods():
+                return self.members[name].run_in_pod(namespace, workload, script)
 
         return False
 
@@ -134,7 +201,8 @@ class Cluster:
 
         pods = self.list("/api/v1/pods")
         for pod in pods:
-            if _is_deleted(pod) or _awaits_collection(pod, owners) or not (_is_ready(pod) or self._is_stuck(pod)):
+            has_started = _is_ready(pod) or pod["status"]["phase"] == "Failed"  # as that of a Job on a hollow node does
+            if _is_deleted(pod) or _awaits_collection(pod, owners) or not (has_started or self._is_stuck(pod)):
                 yield _describe("pod", pod)
 
         yield from self._unsettled_storage(pods)
@@ -172,20 +240,20 @@ class Cluster:
 
         return False
 
-    def _boot(self, name: str) -> HollowServer:
-        node = self._network.boot(name)
-        node.run("cat >/usr/local/bin/k3s", f'#!/bin/sh\nexec {sys.executable} -m {kubelet.__name__} "$@"\n')
-        node.run("cat >>/etc/passwd", DATABASE_ACCOUNT)
+    def _start_node(self, name: str, unit: str, settings: Object) -> HollowServer:
+        machine = self.provider.order(name)
+        server = machine.server
 
-        client = f"{sys.executable} -IS {ROOT}/tests/support/forked_borg/client.py {forked_agent.SOCKET}"
-        node.run(
-            f"install /dev/stdin {forked_agent.PYTHON}", f'#!/bin/sh\nLC_CTYPE=C.UTF-8 exec {client} /bin/false "$@"\n'
-        )
-        node.run("cat >/etc/systemd/system/forked-agent.service && systemctl start forked-agent", _AGENT_UNIT)
+        own: Object = {"node-label": [f"{PLACE_LABEL}={name}"]}
+        if server.private_address:
+            own["node-ip"] = server.private_address
+        if server.private_address and unit == "k3s":
+            own["tls-san"] = [server.address]
+        server.start_k3s({**settings, **own}, unit)
 
-        self.nodes[name] = node
-        self.disks[name] = _disk_of(node)
-        return node
+        self.members[name] = machine
+        self.disks[name] = machine.root
+        return server
 
     def _wait_for_node(self, name: str) -> None:
         def accepts_pods() -> bool:
@@ -203,31 +271,19 @@ class Cluster:
         }
         self.api.create("/apis/storage.k8s.io/v1/storageclasses", storage_class)
 
-    def _control(self, collection: str, react: Callable[[NodeApiClient, Mapping[str, Path], Object], None]) -> None:
-        def react_to_changes() -> None:
-            for change, item in watch(self.api, f"/api/v1/{collection}?watch=true", self._is_running):
-                with suppress(NodeApiError, OSError):
-                    if change != "DELETED":
-                        react(self.api, self.disks, item)
-
-        threading.Thread(target=react_to_changes, daemon=True).start()
-
-    def _is_running(self) -> bool:
-        return self.disks[SERVER].exists()
-
 
 def boot_staging(network: HollowNetwork) -> HollowServer:
     """Return the server of another cluster, which has only an API."""
     server = network.boot("staging")
     switches = {"disable-agent": True, "disable-scheduler": True, "disable-controller-manager": True}
-    server.start_k3s({**_SERVER_SETTINGS, **switches})
+    server.start_k3s({**_SERVER_SETTINGS, **_ETCD_SETTINGS, **switches})
 
     return server
 
 
 def connect(server: HollowServer) -> NodeApiClient:
     """Return the administrator's client."""
-    certificates = _disk_of(server) / paths.TLS.relative_to("/")
+    certificates = server.disk / paths.TLS.relative_to("/")
     url = f"https://{server.address}:6443"
 
     return OwnersClient(url, certificates / "server-ca.crt", certificates / "client-admin")
@@ -245,8 +301,8 @@ def mariadb_prefix() -> Path:
     return root / "usr"
 
 
-def _disk_of(node: HollowServer) -> Path:
-    return Path(f"/proc/{node.pid}/root")
+def is_node_ready(node: Object) -> bool:
+    return any(item["type"] == "Ready" and item["status"] == "True" for item in node["status"].get("conditions", ()))
 
 
 def _describe(kind: str, item: Object) -> str:

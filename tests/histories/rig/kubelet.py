@@ -3,6 +3,8 @@
 Such a pod is process 1 of its own namespaces, in its own cgroup, and has its volumes as bind mounts. Its image is the
 node's ``/usr``. It has no network. In place of a Service, the pods of one namespace and node share ``/run/sockets``.
 All other pods stay hollow.
+
+As with the real kubelet, a container outlives k3s. The next start of k3s adopts it, or ends it if its pod is missing.
 """
 
 from __future__ import annotations
@@ -10,7 +12,9 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import select
 import shlex
+import shutil
 import signal
 import socket
 import ssl
@@ -19,14 +23,17 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from dataclasses import asdict, dataclass
 from io import BufferedReader
 from pathlib import Path
 from typing import IO, cast
 from urllib.parse import parse_qs, urlsplit
 
+from drkit.common.system_calls import pidfd_open
 from drkit_lab.k3s.standin import agent, k3s_command, kubectl, paths, startup
 from drkit_lab.k3s.standin.api_clients import NodeApiError
 from drkit_lab.k3s.standin.settings import StandInSettings
+from tests.histories.rig import local_path
 from tests.histories.rig.api import Object, watch
 from tests.support.hollow.node_agent import HollowKubelet, _now
 
@@ -44,12 +51,23 @@ ENTRANCES = Path("/run/pods")
 SOCKETS = Path("/run/sockets")
 """Has a directory for each namespace. A pod with a readiness probe is ready once a socket there accepts connections."""
 LOGS = Path("/var/log/pods")
+STARTS = Path("/var/log/container-starts.jsonl")
+"""Has a line for each start of a container, with its image and the files that its volumes had."""
+
+KILL_ALL_SCRIPT = f"""#!/bin/sh
+systemctl stop k3s k3s-agent
+find /sys/fs/cgroup/kubepods -name cgroup.procs -exec cat {{}} + | xargs -r kill -KILL
+rm -rf {ENTRANCES}
+"""
+"""A stand-in for the ``k3s-killall.sh`` of k3s's installer."""
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """What containerd sets if an image has no PATH."""
+_POD_DIRECTORIES = paths.KUBELET_STATE / "pods"
 _PORT = 10250
 _STARTUP_SECONDS = 15.0
-_HEARTBEAT_SECONDS = 10.0
+_RECONCILE_SECONDS = 10.0
+_HEARTBEAT_SECONDS = 3.0
 _RESTART_SECONDS = 1.0
 _PROBE_SECONDS = 0.1
 
@@ -67,39 +85,131 @@ class Kubelet(HollowKubelet):
         self._started = time.monotonic()
 
         threading.Thread(target=self._watch_pods, daemon=True).start()
+        threading.Thread(target=self._send_heartbeats, daemon=True).start()
         threading.Thread(target=_serve_exec, args=(node.address,), daemon=True).start()
+        local_path.start(self._admin or self._kube, node.name)
 
     def refresh(self) -> None:
         if not self._is_registered:
             self._register()
+            self._report_node_status()
             self._is_registered = True
-
-        self._report_node_status()
 
         # Once k3s's stand-in has set up the cluster, its frequent passes only take time from drkit.
         if time.monotonic() > self._started + _STARTUP_SECONDS:
-            startup._RECONCILE_SECONDS = _HEARTBEAT_SECONDS
+            startup._RECONCILE_SECONDS = _RECONCILE_SECONDS
+
+    def _send_heartbeats(self) -> None:
+        while True:
+            with suppress(NodeApiError):
+                self._report_node_status()
+            time.sleep(_HEARTBEAT_SECONDS)
 
     def _watch_pods(self) -> None:
-        path = f"/api/v1/pods?watch=true&fieldSelector=spec.nodeName={self._node.name}"
+        collection = f"/api/v1/pods?fieldSelector=spec.nodeName={self._node.name}"
 
-        for change, pod in watch(self._kube, path):
+        def before_each_watch() -> bool:
+            with suppress(NodeApiError, OSError):
+                self._remove_orphans({pod["metadata"]["uid"] for pod in self._get(collection)["items"]})
+            return True
+
+        for change, pod in watch(self._kube, f"{collection}&watch=true", before_each_watch):
             with suppress(NodeApiError, OSError):  # the pod is gone already
                 self._follow(pod, is_gone=change == "DELETED")
+
+    def _remove_orphans(self, uids: set[str]) -> None:
+        """End the pods that were deleted while this node was not watching."""
+        for uid in (self._pods.keys() | Container.read_all().keys()) - uids:
+            self._end_pod(uid)
+
+    def _end_pod(self, uid: str) -> None:
+        if uid in self._pods and self._pods[uid].is_alive():
+            self._pods[uid].stop()
+        else:
+            _remove_pod(uid)
 
     def _follow(self, pod: Object, *, is_gone: bool) -> None:
         uid = pod["metadata"]["uid"]
         is_ending = is_gone or "deletionTimestamp" in pod["metadata"]
-        really_runs = pod["spec"]["containers"][0]["image"].startswith(IMAGE_PREFIX)
+        is_supervised = uid in self._pods and self._pods[uid].is_alive()
 
-        if uid in self._pods:
-            if is_ending:
-                self._pods[uid].stop()
-        elif really_runs and not is_ending:
+        if not pod["spec"]["containers"][0]["image"].startswith(IMAGE_PREFIX):
+            if not is_gone:
+                self._sync_pod(pod)
+        elif is_ending:
+            self._end_pod(uid)
+            if not (is_supervised or is_gone):
+                self.confirm_deletion(pod)
+        elif is_supervised:
+            self._pods[uid].correct_status(pod["status"])
+        else:
             self._pods[uid] = Pod(self, pod)
             self._pods[uid].start()
-        elif not is_gone:
-            self._sync_pod(pod)
+
+    def confirm_deletion(self, pod: Object) -> None:
+        options = {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}}
+        with suppress(NodeApiError):
+            self._kube._json("DELETE", _path_of(pod), options)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Container:
+    """The last container of a pod. Its record outlives k3s, and is removed with the pod."""
+
+    id: str
+    pid: int
+    cgroup: str
+    entrance: str
+    listing: Object
+    """What ``crictl ps`` shows (k8s.io/cri-api, message ``Container``)."""
+
+    @classmethod
+    def read_all(cls) -> dict[str, Container]:
+        """Return the containers by the UIDs of their pods."""
+        containers = {}
+        for file in _POD_DIRECTORIES.glob("*/container.json"):
+            with suppress(FileNotFoundError):
+                containers[file.parent.name] = cls(**json.loads(file.read_text()))
+
+        return containers
+
+    def record(self, uid: str) -> None:
+        new = _POD_DIRECTORIES / uid / "container.new"
+        new.parent.mkdir(parents=True, exist_ok=True)
+        new.write_text(json.dumps(asdict(self)))
+        new.replace(new.with_suffix(".json"))
+
+    @property
+    def is_running(self) -> bool:
+        processes = Path(self.cgroup, "cgroup.procs")
+        return processes.exists() and str(self.pid) in processes.read_text().split()
+
+    def wait(self, seconds: float | None = None) -> None:
+        """Wait for the exit of process 1. It need not be a child of this process."""
+        with suppress(ProcessLookupError), os.fdopen(pidfd_open(self.pid)) as process:
+            select.select([process], [], [], seconds)
+
+    def stop(self, stop_signal: signal.Signals, seconds: float) -> None:
+        for number in (stop_signal, signal.SIGKILL):
+            with suppress(ProcessLookupError):
+                if self.is_running:
+                    os.kill(self.pid, number)
+                    self.wait(seconds)
+
+        # A pod of a StatefulSet may have a successor of its name by now.
+        with suppress(FileNotFoundError):
+            if self.cgroup in Path(self.entrance).read_text():
+                Path(self.entrance).unlink()
+
+
+def _remove_pod(uid: str) -> None:
+    if (_POD_DIRECTORIES / uid).exists() and (container := Container.read_all().get(uid)):
+        container.stop(signal.SIGTERM, _RESTART_SECONDS)
+        shutil.rmtree(_POD_DIRECTORIES / uid, ignore_errors=True)
+
+
+def _path_of(pod: Object) -> str:
+    return f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{pod['metadata']['name']}"
 
 
 class Pod(threading.Thread):
@@ -113,12 +223,13 @@ class Pod(threading.Thread):
 
         self._uid = pod["metadata"]["uid"]
         self._namespace = pod["metadata"]["namespace"]
-        self._path = f"/api/v1/namespaces/{self._namespace}/pods/{pod['metadata']['name']}"
         self._entrance = ENTRANCES / self._namespace / pod["metadata"]["name"]
 
         self._is_deleted = threading.Event()
         self._should_end = threading.Event()
         self._restarts = 0
+        self._status: Object = {}
+        self._status_lock = threading.Lock()
 
     def stop(self) -> None:
         self._is_deleted.set()
@@ -130,49 +241,83 @@ class Pod(threading.Thread):
                 self._run_container()
             self._is_deleted.wait(_RESTART_SECONDS)
 
-        with suppress(NodeApiError):
-            options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}}
-            self._kubelet._kube._json("DELETE", self._path, options)
+        _remove_pod(self._uid)
+        self._kubelet.confirm_deletion(self._pod)
+
+    def correct_status(self, stored: Object) -> None:
+        """Report the status again if a report has failed, or if the node controller has marked the pod as not ready."""
+        with self._status_lock:
+            if self._status and _summarize(stored) != _summarize(self._status):
+                self._send_status()
 
     def _run_container(self) -> None:
-        container_id = secrets.token_hex(32)
-        cgroup = Path("/sys/fs/cgroup/kubepods", f"pod{self._uid}", container_id)
-        mounts = self._mount_options()
+        container = Container.read_all().get(self._uid)
+        if container is None or not container.is_running:
+            container = self._start_container()
 
-        for directory in (cgroup, LOGS, self._entrance.parent):
-            directory.mkdir(parents=True, exist_ok=True)
+        exit_watch = threading.Thread(target=self._notice_exit, args=(container,), daemon=True)
+        exit_watch.start()
 
-        variables = [f"{variable['name']}={variable['value']}" for variable in self._container.get("env", ())]
-        prefix = f"echo $$ >{cgroup}/cgroup.procs && exec env -i PATH={_PATH} {shlex.join(variables)}"
-        log = LOGS / f"{self._namespace}_{self._entrance.name}"
-        script = f"{prefix} {shlex.join(self._sandbox_command(mounts))} 3>&1 >>{log} 2>&1"
-
-        with subprocess.Popen(["sh", "-c", script], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as sandbox:
-            assert sandbox.stdout is not None
-            pid = json.loads(sandbox.stdout.readline())["child-pid"]
-            threading.Thread(target=self._notice_exit, args=(sandbox,), daemon=True).start()
-
-            try:
-                self._wait_for_start(pid)
-                self._entrance.write_text(f'{prefix} nsenter --target={pid} --mount --pid --net --ipc setsid "$@"')
-                self._supervise(container_id)
-            finally:
-                self._terminate(sandbox, pid)
-                self._entrance.unlink(missing_ok=True)
+        # PostgreSQL's image declares SIGINT as its stop signal.
+        stop_signal = signal.SIGINT if "postgres" in self._container["image"] else signal.SIGTERM
+        try:
+            self._supervise(container.id)
+        finally:
+            container.stop(stop_signal, self._pod["spec"]["terminationGracePeriodSeconds"])
+            exit_watch.join()
 
         if not self._is_deleted.is_set():
             self._should_end.clear()
             self._restarts += 1
-            self._report(container_id, {"waiting": {"reason": "CrashLoopBackOff"}}, is_ready=False)
+            self._report(container.id, {"waiting": {"reason": "CrashLoopBackOff"}}, is_ready=False)
 
-    def _notice_exit(self, sandbox: subprocess.Popen[bytes]) -> None:
-        sandbox.wait()
+    def _start_container(self) -> Container:
+        container_id = secrets.token_hex(32)
+        cgroup = Path("/sys/fs/cgroup/kubepods", f"pod{self._uid}", container_id)
+        mounts = self._mounts()
+
+        for directory in (cgroup, LOGS, self._entrance.parent):
+            directory.mkdir(parents=True, exist_ok=True)
+
+        files = [file.name for _option, source, _target in mounts for file in Path(source).iterdir()]
+        with STARTS.open("a") as starts:
+            starts.write(
+                json.dumps({"namespace": self._namespace, "image": self._container["image"], "files": files}) + "\n"
+            )
+
+        variables = [f"{variable['name']}={variable['value']}" for variable in self._container.get("env", ())]
+        prefix = f"echo $$ >{cgroup}/cgroup.procs && exec env -i PATH={_PATH} {shlex.join(variables)}"
+        log = LOGS / f"{self._namespace}_{self._entrance.name}"
+        argv = self._sandbox_command([word for mount in mounts for word in mount])
+        script = f"{prefix} {shlex.join(argv)} 3>&1 >>{log} 2>&1"
+
+        sandbox = subprocess.Popen(["sh", "-c", script], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        assert sandbox.stdout is not None
+        pid = json.loads(sandbox.stdout.readline())["child-pid"]
+        threading.Thread(target=sandbox.communicate, daemon=True).start()
+
+        container = Container(
+            id=container_id, pid=pid, cgroup=str(cgroup), entrance=str(self._entrance), listing=self._listing()
+        )
+        container.record(self._uid)
+
+        _wait_for_mounts(pid)
+        self._entrance.write_text(f'{prefix} nsenter --target={pid} --mount --pid --net --ipc setsid "$@"')
+        return container
+
+    def _listing(self) -> Object:
+        metadata = self._pod["metadata"]
+
+        return {
+            "metadata": {"name": self._container["name"]},
+            "image": {"userSpecifiedImage": self._container["image"]},
+            "createdAt": str(time.time_ns()),
+            "labels": {f"io.kubernetes.pod.{key}": metadata[key] for key in ("namespace", "name", "uid")},
+        }
+
+    def _notice_exit(self, container: Container) -> None:
+        container.wait()
         self._should_end.set()
-
-    def _wait_for_start(self, pid: int) -> None:
-        """Wait until the mounts are in place. A command that enters earlier would see the node's files."""
-        while Path(f"/proc/{pid}/comm").read_text() == "bwrap\n" and not self._should_end.wait(0.01):
-            pass
 
     def _supervise(self, container_id: str) -> None:
         running = {"running": {"startedAt": _now()}}
@@ -185,16 +330,6 @@ class Pod(threading.Thread):
 
         self._report(container_id, running, is_ready=True)
         self._should_end.wait()
-
-    def _terminate(self, sandbox: subprocess.Popen[bytes], pid: int) -> None:
-        # PostgreSQL's image declares SIGINT as its stop signal.
-        stop_signal = signal.SIGINT if "postgres" in self._container["image"] else signal.SIGTERM
-
-        for number in (stop_signal, signal.SIGKILL):
-            with suppress(ProcessLookupError, subprocess.TimeoutExpired):
-                if sandbox.returncode is None:
-                    os.kill(pid, number)
-                sandbox.wait(self._pod["spec"]["terminationGracePeriodSeconds"])
 
     def _sandbox_command(self, mounts: list[str]) -> list[str]:
         sockets = SOCKETS / self._namespace
@@ -212,7 +347,8 @@ class Pod(threading.Thread):
 
         return [*argv, "--bind", str(sockets), str(SOCKETS), *mounts, *self._container["command"]]
 
-    def _mount_options(self) -> list[str]:
+    def _mounts(self) -> list[tuple[str, str, str]]:
+        """Return the option, the source and the target of each volume, for bwrap."""
         volumes = {volume["name"]: volume for volume in self._pod["spec"]["volumes"]}
 
         options = []
@@ -223,7 +359,7 @@ class Pod(threading.Thread):
 
             source = self._directory_of(volumes[mount["name"]]) / mount.get("subPath", "")
             source.mkdir(exist_ok=True)
-            options += ["--ro-bind" if mount.get("readOnly") else "--bind", str(source), mount["mountPath"]]
+            options.append(("--ro-bind" if mount.get("readOnly") else "--bind", str(source), mount["mountPath"]))
 
         return options
 
@@ -249,9 +385,29 @@ class Pod(threading.Thread):
             "state": state,
         }
         condition = {"type": "Ready", "status": str(is_ready), "lastTransitionTime": _now()}
-        status = {"phase": "Running", "containerStatuses": [container], "conditions": [condition]}
 
-        self._kubelet._kube.patch(f"{self._path}/status", {"metadata": {"uid": self._uid}, "status": status})
+        with self._status_lock:
+            self._status = {"phase": "Running", "containerStatuses": [container], "conditions": [condition]}
+            self._send_status()
+
+    def _send_status(self) -> None:
+        change = {"metadata": {"uid": self._uid}, "status": self._status}
+        with suppress(NodeApiError):  # the container runs on without the API server
+            self._kubelet._kube.patch(f"{_path_of(self._pod)}/status", change)
+
+
+def _summarize(status: Object) -> list[str]:
+    ids = [container.get("containerID", "") for container in status.get("containerStatuses", ())]
+    readiness = [condition["status"] for condition in status.get("conditions", ()) if condition["type"] == "Ready"]
+
+    return [*ids, *readiness]
+
+
+def _wait_for_mounts(pid: int) -> None:
+    """Wait until bwrap has started the program. A command that enters earlier would see the node's files."""
+    with suppress(FileNotFoundError, ProcessLookupError):  # the program has exited already
+        while Path(f"/proc/{pid}/comm").read_text() == "bwrap\n":
+            time.sleep(0.01)
 
 
 def _accepts_connections(directory: Path) -> bool:
@@ -339,6 +495,9 @@ def _describe_exit(status: int) -> Object:
 if __name__ == "__main__":
     if sys.argv[1] == "kubectl":
         kubectl.exec_kubectl(sys.argv[2:])
+    if sys.argv[1:] == ["crictl", "ps", "--all", "--output", "json"]:
+        json.dump({"containers": [container.listing for container in Container.read_all().values()]}, sys.stdout)
+        sys.exit(0)
 
     agent.start_agent = Kubelet  # type: ignore[assignment]  # its caller uses only refresh()
     sys.exit(k3s_command.main())

@@ -11,17 +11,17 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from drkit.cluster.nodes.runtime import DIRECTORIES
 from drkit_lab import packages
 from drkit_lab.k3s.standin import paths
-from drkit_lab.k3s.standin_build import UNITS
+from drkit_lab.k3s.standin_build import KINE_MODULE, UNITS, compile_module
 from tests.support import ROOT
 from tests.support.node_runtime import shared_runtime
 from tests.support.waiting import until
@@ -65,6 +65,10 @@ class HollowServer:
     address: str
     pid: int
     _sandbox: subprocess.Popen[bytes]
+    disk: Path
+    """Has the server's files, also while it is off. Those below ``/mnt`` are in ``data_disk``."""
+    data_disk: Path
+    _cgroup: Path
     private_address: str = ""
     """Only a Hetzner server in a private network has one."""
 
@@ -93,6 +97,10 @@ class HollowServer:
         listing = {"apiVersion": "v1", "kind": "List", "items": objects}
         self.run("k3s kubectl apply --validate=false --filename=-", json.dumps(listing))
 
+    @property
+    def is_on(self) -> bool:
+        return self._sandbox.poll() is None
+
     def lose(self) -> None:
         """Cut the power."""
         self._sandbox.kill()
@@ -118,6 +126,10 @@ class HollowNetwork:
     def reserve_address(self) -> str:
         return str(next(self._addresses))
 
+    def add_kine(self) -> None:
+        """Let the servers that boot from now on run k3s with SQLite. The first call compiles kine, for minutes."""
+        self._programs |= compile_module(KINE_MODULE, lambda _message: None)
+
     def boot(self, name: str, address: str = "") -> HollowServer:
         """Return a server on which k3s is installed, but has never run."""
         address = address or self.reserve_address()
@@ -129,11 +141,25 @@ class HollowNetwork:
 
         cgroup = self._clean_up.enter_context(_own_cgroup())
         argv = self._boot_command(name, disk, data_disk, cgroup)
+        sandbox, pid = self._start_systemd(argv)
+
+        return self._connect(HollowServer(name, address, pid, sandbox, disk, data_disk, cgroup))
+
+    def boot_again(self, server: HollowServer) -> HollowServer:
+        """Power on a server that is off. It has its disks and its address."""
+        _reset_cgroup(server._cgroup)
+        sandbox, pid = self._start_systemd(cast("list[str]", server._sandbox.args))
+
+        return self._connect(replace(server, pid=pid, _sandbox=sandbox))
+
+    def _start_systemd(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], int]:
         sandbox = subprocess.Popen(argv, stdout=subprocess.PIPE, env={"PATH": _PATH})
         assert sandbox.stdout is not None
         self._clean_up.callback(sandbox.stdout.close)
 
-        server = HollowServer(name, address, json.loads(sandbox.stdout.readline())["child-pid"], sandbox)
+        return sandbox, json.loads(sandbox.stdout.readline())["child-pid"]
+
+    def _connect(self, server: HollowServer) -> HollowServer:
         self._clean_up.callback(server.lose)
 
         _plug_in(server)
@@ -224,10 +250,21 @@ def _own_cgroup() -> Iterator[Path]:
         run_script(f"find {cgroup} -depth -type d -delete")
 
 
+def _reset_cgroup(cgroup: Path) -> None:
+    """Wait for the processes of the last boot, and remove what their systemd has set up."""
+    until(lambda: "populated 0" in (cgroup / "cgroup.events").read_text(), every=0.1)
+    run_script(f"find {cgroup} -mindepth 1 -depth -type d -delete")
+
+    for controller in (cgroup / "cgroup.subtree_control").read_text().split():
+        (cgroup / "cgroup.subtree_control").write_text(f"-{controller}")
+
+
 def _plug_in(server: HollowServer) -> None:
     run_script(f"ip link add port{server.pid} up master {SWITCH} type veth peer name eth0 netns {server.pid}")
 
+    # After another boot, the neighbors' ARP caches have the address of the earlier interface.
     configure = f"""
+        echo 1 >/proc/sys/net/ipv4/conf/all/arp_notify
         ip address add {server.address}/{_SUBNET.prefixlen} dev eth0
         ip link set eth0 up
         ip route add default via {_GATEWAY}"""
