@@ -32,6 +32,7 @@ def main() -> int:
 
     search = commands.add_parser("fuzz", help="play random histories")
     search.add_argument("--minutes", type=float, default=30, help="start no new cluster after this time")
+    search.add_argument("--histories", type=int, default=sys.maxsize, help="start no new cluster after this many")
     search.add_argument("--seed", type=int, default=secrets.randbelow(10**6), help="that of the first cluster")
     search.add_argument("--applications", type=int, default=24, help="the histories on each cluster")
     search.add_argument("--rounds", type=int, default=2, help="how often each history is backed up and repaired")
@@ -91,7 +92,7 @@ def _fuzz(options: argparse.Namespace) -> int:
 
         elapsed = (time.monotonic() - started) / 60
         _say(f"seed {seed}: {checked['histories']} histories and {len(failures)} failures after {elapsed:.1f} min")
-        if elapsed >= options.minutes:
+        if elapsed >= options.minutes or checked["histories"] >= options.histories:
             break
         seed += 1
 

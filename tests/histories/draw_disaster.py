@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Iterator, Sequence
 
@@ -38,7 +39,7 @@ class _Draw:
         nodes = self._chance.choice("222223" if survives_loss else "111122")
 
         yield self._event("start-cluster", nodes=nodes)
-        yield from self._before_disaster()
+        yield from self._before_disaster(kind, NODE_NAMES[: int(nodes)])
 
         if kind == "move":
             yield from self._some("schedule-job", [*self._early, *self._late], 0.5)
@@ -53,21 +54,25 @@ class _Draw:
             case _:
                 yield from self._repair(kind, NODE_NAMES[: int(nodes)])
 
-    def _before_disaster(self) -> Iterator[Event]:
+    def _before_disaster(self, kind: str, nodes: Sequence[str]) -> Iterator[Event]:
         """Yield a backup, and all sorts of changes that it does not have."""
         early = self._early
-        yield from self._some("install", early)
+        places = itertools.cycle(reversed(nodes))
+        installs = [self._event("install", name, node=next(places)) for name in early]
+        yield from installs
         yield from self._some("write", early)
         yield from self._some("fill-cache", early, 0.3)
-        yield from self._some("annotate", early, 0.3)
+
+        # A pod cannot start if the directory of its static volume is lost and has no backup. A move loses nothing.
+        static = {event.applications[0] for event in installs if event.options["storage"] == "static-volume"}
+        yield from self._some("annotate", [name for name in early if kind == "move" or name not in static], 0.3)
         yield self._event("take-backup")
 
         upgrades = [*self._some("upgrade", early, 0.3)]
         yield from upgrades
-        yield from (
-            self._event("install", name, storage=self._chance.choice(("claim", "claim", "host-path")))
-            for name in self._late
-        )
+        for name in self._late:
+            storage = self._chance.choice(("claim", "claim", "host-path"))
+            yield self._event("install", name, storage=storage, node=next(places))
         yield from (Event("migrate", upgrade.applications) for upgrade in upgrades)
 
         yield from self._some("write", [*early, *self._late])

@@ -158,12 +158,6 @@ class Recovery:
     def _attempt(self, words: Words, interruption: Interruption | None, seed: str) -> tuple[Attempt, bool]:
         """Run one command, and return whether the interruption has happened too."""
         owner = self._owner
-        typed = _for_this_release(words)
-
-        # Only a repair prints its question although it is confirmed.
-        asks_first = words.verb == "restore teardown" or "--move" in words
-        question = owner.execute(typed, confirms=False)[1] if asks_first else ""
-
         has_api = self._cluster.locate()
         answering = {machine.id for machine in self._cluster.provider.machines if self._is_reachable(machine)}
         ready = {machine.id for machine in self._ready_machines() if machine.answers}
@@ -174,7 +168,7 @@ class Recovery:
         writing = self.traffic.writing() if self.is_broken else nullcontext()
 
         with writing, self.traffic.probing(served) as went_down, patch.object(owner, "prepare_process", prepare):
-            status, output = owner.execute(typed, kill=trigger)
+            status, output = self._ask_and_confirm(words, trigger)
 
         owner.judge.checked["commands with a random diagnosis"] += "the rig has drawn the diagnosis" in output
         owner.judge.checked["interrupted recoveries"] += trigger.has_fired
@@ -182,13 +176,25 @@ class Recovery:
         attempt = Attempt(
             words=words,
             status=status,
-            output=question + output,
+            output=output,
             answering=frozenset(answering | ({API} if has_api else set())),
             ready=frozenset(ready),
             served=frozenset(served),
             went_down=frozenset(went_down),
         )
         return attempt, trigger.has_fired
+
+    def _ask_and_confirm(self, words: Words, trigger: _StepTrigger) -> tuple[int, str]:
+        """Return the exit status, and the output with the question. Only a repair prints that if it is confirmed."""
+        asks_first = words.verb == "restore teardown" or ("--move" in words and "--resume" not in words)
+        words = _for_this_release(words)
+        status, output = self._owner.execute(words, kill=trigger, confirms=not asks_first)
+
+        if asks_first and status > 0 and "--confirm" in output:
+            status, confirmed = self._owner.execute(words, kill=trigger)
+            output += confirmed
+
+        return status, output
 
     def _follow_hint(self, failed: Attempt, *, is_wrong: bool) -> Words | None:
         """Return the command with the first hinted option that it does not have yet, after doing what that requires."""

@@ -31,11 +31,11 @@ from tests.support.waiting import until
 _SHAPES = {"1": Shape(), "2": Shape(workers=1), "3": Shape(servers=3)}
 _STORAGES = (*["claim"] * 5, "retained-claim", "static-volume", "host-path", "sub-paths", "claim-and-host-path")
 _TARGET = ("--to", "new-cluster")
-_JOB_SECONDS = 65
+_JOB_SECONDS = 105
 
 # The first steps decide whether a node is replaced, so they are drawn more often.
 _REPAIR_STEPS = tuple(map(str, (*range(1, 13), *range(1, 41, 2))))
-_REBUILD_STEPS = tuple(map(str, (*range(1, 13), *range(1, 121, 6))))
+_REBUILD_STEPS = tuple(map(str, (*range(1, 13), *range(1, 81, 4))))
 
 
 @event(Role.FIXED, nodes=[*_SHAPES], datastore=("etcd", "sqlite"), provider=("spares", "renamed-spares", "hetzner"))
@@ -67,11 +67,8 @@ def start_cluster(world: World, *, nodes: str, datastore: str, provider: str) ->
 @event(Role.FIXED, storage=_STORAGES, database=("none", "none", "none", "sqlite"), node=NODE_NAMES)
 def install(world: World, app: Application, *, storage: str, database: str, node: str) -> bool:
     """Deploy an application that can follow its data to a node of another name, and that has a Secret."""
-    names = [*world.cluster.nodes]
-    place = names[NODE_NAMES.index(node) % len(names)]
-
     app.node_label = PLACE_LABEL
-    deploy(world, app, storage=storage, database=database, node=place, busy="no")
+    deploy(world, app, storage=storage, database=database, node=node, busy="no")
     return world.cluster.api.create(f"/api/v1/namespaces/{app.name}/secrets", _secret(world, app))
 
 
@@ -92,10 +89,10 @@ def migrate(world: World, app: Application) -> bool:
     return world.cluster.run_in_pod(app.name, "web", f"echo {world.new_value(app.name)} >/data/{FORMAT_PREFIX}{tag}")
 
 
-@event(Role.FIXED, minutes=("1", "2"))
-def schedule_job(world: World, app: Application, *, minutes: str) -> bool:
-    """Add a CronJob that runs once a day, next at the start of one of the following minutes."""
-    due = datetime.now(UTC) + timedelta(minutes=int(minutes))
+@event(Role.FIXED, seconds=("15", "45"))
+def schedule_job(world: World, app: Application, *, seconds: str) -> bool:
+    """Add a CronJob that runs once a day, next in the first minute that starts after some seconds."""
+    due = datetime.now(UTC) + timedelta(minutes=1, seconds=int(seconds))
     pod = {"restartPolicy": "Never", "containers": [{"name": "send", "image": f"{DAILY_JOB}:1"}]}
     spec = {
         "schedule": f"{due.minute} {due.hour} * * *",

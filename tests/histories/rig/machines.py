@@ -323,4 +323,6 @@ def _damage_datastore(server: HollowServer) -> None:
         done
         systemctl start --no-block k3s""")
 
-    until(lambda: server.run("systemctl show --property=SubState --value k3s") == "auto-restart\n", every=0.25)
+    # kine does not exit, but keeps trying to open the file.
+    has_failed = "journalctl --unit k3s --output=cat | grep -E 'not a database|invalid database|size too small' || true"
+    until(lambda: server.run(has_failed), every=0.5)
