@@ -106,13 +106,15 @@ stages-alone:
 
 .PHONY: fuzz replay
 MINUTES ?= 30
-HISTORIES = tools/tmp-in-memory $(PYTHON_ENV)/python -m tests.histories
+PLAY = tools/tmp-in-memory $(PYTHON_ENV)/python -m tests.histories
+SEARCH_OPTIONS = $(if $(SEED),--seed=$(SEED)) $(if $(HISTORIES),--histories=$(HISTORIES))
+DISASTER_OPTIONS = $(if $(DISASTERS),--applications=25 --reduce=0 --disasters $(filter-out all,$(DISASTERS)))
 
-fuzz: setup ## search generated histories for lost data (MINUTES=30, SEED=NUMBER); needs root
-	@$(HISTORIES) fuzz --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED))
+fuzz: setup ## search generated histories for lost data (MINUTES=30, SEED=NUMBER, DISASTERS=all, HISTORIES=200); needs root
+	@$(PLAY) fuzz --minutes=$(MINUTES) $(SEARCH_OPTIONS) $(DISASTER_OPTIONS)
 
 replay: setup ## play a story of `make fuzz` again (STORY=FILE)
-	@$(HISTORIES) replay $(STORY)
+	@$(PLAY) replay $(STORY)
 
 .PHONY: coverage
 OF ?= test-ci

@@ -161,7 +161,10 @@ class Recovery:
         has_api = self._cluster.locate()
         answering = {machine.id for machine in self._cluster.provider.machines if self._is_reachable(machine)}
         ready = {machine.id for machine in self._ready_machines() if machine.answers}
-        served = self._served() if has_api else self.traffic.serving(self._earlier_members)
+
+        # In a move, the API server that answers may be the new one, while the old cluster serves.
+        is_one_cluster = has_api and "--to" not in words
+        served = self._served() if is_one_cluster else self.traffic.serving(self._earlier_members)
 
         trigger = _StepTrigger(owner.home, interruption)
         prepare = partial(falsify_diagnosis, seed, owner.prepare_process) if seed else owner.prepare_process
@@ -214,7 +217,7 @@ class Recovery:
                     self._cluster.provider.power_off(machine)
 
         self._owner.judge.checked["followed hints"] += 1
-        return Words((*failed.words.words, *option))
+        return _resumed(failed.words, always=True) if "--resume" in option else Words((*failed.words.words, *option))
 
     def _conclude(self, attempts: Sequence[Attempt], *, is_complete: bool) -> None:
         owner = self._owner
@@ -225,8 +228,15 @@ class Recovery:
             self._apply_missing_objects()
             _wait_at_most(lambda: self._served() >= self._applications.keys(), _START_SECONDS)
 
+        if not is_complete or not self._served() >= self._applications.keys():
+            self._log_cluster()
+
         members = [*self._cluster.members.values()] if is_complete else []
         self.replaced = [machine for machine in self._earlier_members if machine not in members]
+
+        for machine in [machine for machine in self.failed if machine in members]:  # drkit has fixed these
+            self.failed.remove(machine)
+            machine.fault = None
 
         disks = [Disks(machine.server.disk, machine.server.data_disk) for machine in self._cluster.provider.machines]
         on_disks = [] if is_complete else [read_values(disk, owner.observer.programs) for disk in disks]
@@ -241,6 +251,11 @@ class Recovery:
             openings=frozenset(self._openings() if is_complete else ()),
         )
         owner.report(self.judge.judge(attempts, outcome, owner.config))
+
+    def _log_cluster(self) -> None:
+        if self._cluster.locate():
+            listing = "k3s kubectl get nodes,pods,pvc --all-namespaces --output=wide --request-timeout=20s 2>&1 || true"
+            self._owner.log(self._cluster.server.run(listing))
 
     def _apply_missing_objects(self) -> None:
         """Deploy again what a restored datastore does not have, as Git would."""
@@ -317,10 +332,12 @@ class _StepTrigger:
         return {(journal, step) for journal in journals for step in _STARTED_STEP.findall(journal.read_text())}
 
 
-def _resumed(words: Words) -> Words:
-    """Return the command that continues a killed one. A repair is just run again."""
-    needs_option = "--to" in words and "--resume" not in words
-    return Words((*words.words, "--resume")) if needs_option else words
+def _resumed(words: Words, *, always: bool = False) -> Words:
+    """Return the command that continues an interrupted one. A repair needs no option, unless a hint names it."""
+    needs_option = (always or "--to" in words) and "--resume" not in words
+    kept = [word for word in words.words if not word.startswith("--mode=")]  # the interrupted plan has it
+
+    return Words((*kept, "--resume")) if needs_option else words
 
 
 def _for_this_release(words: Words) -> Words:

@@ -209,7 +209,7 @@ def rebuild(world: World, *, mode: str, interrupt: str, step: str) -> bool:
         world.cluster.provider.destroy(machine)
         recovery.judge.note_erased_disk(machine.id)
 
-    options = ("--mode", mode) if mode == "manifests" else ()
+    options = (f"--mode={mode}",) if mode == "manifests" else ()
     interruption = Interruption(step=int(step), kills=True) if interrupt == "kill" else None
     recovery.recover(Words(("restore", *_TARGET, *options)), interruption)
     return True

@@ -1,5 +1,5 @@
 """A cluster of hollow servers whose pods really run.
 
 Real: sshd, Borg, etcd, the API server, its controllers, the scheduler, and the processes in the pods.
-Stand-ins: k3s, the kubelet and the local-path provisioner. There is no network between pods.
+Stand-ins: k3s, the kubelet, the local-path provisioner and Hetzner's API. There is no network between pods.
 """

@@ -57,7 +57,6 @@ class Machine:
     server: HollowServer
     """The last boot."""
     fault: Fault | None = None
-    """Stays set if drkit has fixed it. Only the end of the fault in the story clears it."""
     is_off_by_story: bool = False
     """Whether the fault or the owner has cut the power, and not drkit."""
 
