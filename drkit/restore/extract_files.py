@@ -16,9 +16,9 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Value
 from drkit.restore.engine.prepare import prepare, recovering
 from drkit.restore.engine.resolve_request import require_items
+from drkit.restore.engine.way import EXTRACTION
 from drkit.sources.interfaces.extraction import ExtractCall, archive_file_name, private_directory
 from drkit.sources.kinds import kind_of
-from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_names import slug
@@ -38,7 +38,7 @@ class ExtractedFiles(Value):
 
 def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Reporter) -> ExtractedFiles:
     """Write the selected sources into a directory, for inspection or a manual restore."""
-    preparation = prepare(site, request, Operation.EXTRACT, reporter)
+    preparation = prepare(site, request, EXTRACTION, reporter)
     backups = preparation.backups
     request = preparation.request
     warnings: list[str] = []

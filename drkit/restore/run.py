@@ -25,13 +25,14 @@ from drkit.restore.engine.prepare import Preparation, plan_restore, prepare
 from drkit.restore.engine.previous_runs import find_resumable, read_previous, read_restore
 from drkit.restore.engine.report import PlanPreview, RestoreReport
 from drkit.restore.engine.request_checks import check_given_up, check_request
+from drkit.restore.engine.way import RESTORE, Way
 from drkit.restore.undo.live_changes import LiveData, list_changes, only_adding
 from drkit.restore.undo.run import settle_alarms
 from drkit.sources.selectors import expand_selector
 from drkit.steps.base import RestorePlan
 from drkit.steps.by_hand import check_done
 from drkit.steps.plan_findings import PlanCode
-from drkit.steps.policies import ExistingData, Operation
+from drkit.steps.policies import ExistingData
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import RestoreSummary
 from drkit.vault.site import Site
@@ -46,7 +47,7 @@ def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Rep
         PreflightFailed, TargetNotEmpty: the restore was refused. Nothing was changed.
         DrkitError: a step failed, or a signal was received. The journal records the progress.
     """
-    return run_prepared(prepare(site, request, Operation.RESTORE, reporter), confirm)
+    return run_prepared(prepare(site, request, RESTORE, reporter), confirm)
 
 
 def run_prepared(preparation: Preparation, confirm: Confirm) -> RestoreReport:
@@ -55,16 +56,18 @@ def run_prepared(preparation: Preparation, confirm: Confirm) -> RestoreReport:
     plan = preparation.plan
     _approve(backups, plan, confirm)
 
-    with start_attempt(backups, plan.target) as attempt:
+    with start_attempt(backups, plan.journal_directory) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            plan = plan_restore(backups, plan.request, plan.survey)
+            plan = preparation.final_plan(plan)
             _approve(backups, plan, confirm)
 
         return attempt.execute(plan, only_adding)
 
 
-def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:
+def resume(
+    site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter, way: Way = RESTORE
+) -> RestoreReport:
     """Continue the last interrupted restore to the request's target, with the plan in its journal."""
     interrupted, plan = find_interrupted(site.config, request)
     backups = reopen_backups(site, request, interrupted, plan, reporter)
@@ -74,12 +77,12 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
     # now it may be the new cluster that answers the health URLs.
     _confirm_consequences(site.config, plan, request, confirm)
 
-    with start_attempt(backups, request.target, resumed=interrupted.restore_id) as attempt:
+    with start_attempt(backups, plan.journal_directory, resumed=interrupted.restore_id) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
             # --resume --allow-data-loss accepts the failures of earlier attempts. Those ran only the recovery, so the
             # option must not cover the steps that follow.
-            plan = plan_restore(backups, plan.request.replace(accept_failures=False), plan.survey)
+            plan = plan_restore(backups, plan.request.replace(accept_failures=False), plan.survey, way)
             _approve(backups, plan, confirm)
 
         if plan.policies.moves_live_cluster:
@@ -100,7 +103,7 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
 
 def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
     """Return what ``restore`` would do. Of the target, only its databases and existing machines are contacted."""
-    preparation = prepare(site, request, Operation.RESTORE, reporter)
+    preparation = prepare(site, request, RESTORE, reporter)
     return _preview(preparation.backups, preparation.plan)
 
 

@@ -11,11 +11,11 @@ from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.common.progress import Reporter
 from drkit.restore.engine.open_backups import Backups, open_backups
 from drkit.restore.engine.prepare import prepare, recovering
+from drkit.restore.engine.way import EXTRACTION
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.kind import Databases
 from drkit.sources.postgres.verify_dump import usable_database
 from drkit.sources.selectors import expand_selector, known_sources
-from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import SelectedSource
@@ -90,7 +90,7 @@ def _recover(
         newest = RestoreRequest()
         selector = _choose_dump(open_backups(site, newest, reporter), name, newest).source.name
 
-    preparation = prepare(site, request.replace(only=(selector,)), Operation.EXTRACT, reporter)
+    preparation = prepare(site, request.replace(only=(selector,)), EXTRACTION, reporter)
     plan = stack.enter_context(recovering(preparation))
 
     backups = preparation.backups

@@ -5,6 +5,7 @@ starts another one. The *journal* records on disk which steps are done. A source
 without it. A *background load*, such as that of a large volume, holds back only the steps that use its data.
 
 To add a step, derive a class from ``Step`` next to its subject, and add it to a phase in that subject's ``Restorer``.
+If it changes anything that was there before the restore, it needs a *stake*; see ``drkit.steps.stakes``.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from graphlib import CycleError, TopologicalSorter
-from typing import Annotated, Any, ClassVar, TypeVar, cast
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, cast
 
 from pydantic import PlainSerializer, PlainValidator, computed_field
 
@@ -34,6 +35,7 @@ from drkit.steps.plan_contents import DataLocation, PendingData, PlannedChange, 
 from drkit.steps.plan_findings import PlanCode, messages_of, with_code
 from drkit.steps.policies import Policies
 from drkit.steps.recovered_points import RECOVERED
+from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.results import (
     DoneByHand,
@@ -42,6 +44,7 @@ from drkit.steps.results import (
     OldDnsRecord,
     RecoveredPoints,
     Reminder,
+    SavedEntry,
     StepMessage,
     StepResult,
     UnrestoredItem,
@@ -53,6 +56,7 @@ from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.model import SourceArchives
+from drkit.vault.site import Site
 
 T = TypeVar("T")
 S = TypeVar("S", bound="Step")
@@ -84,6 +88,17 @@ class ConcurrencyLimit:
     steps: int
 
 
+class Stake:
+    """Something in a living system that steps overwrite or abandon. The executor has it looked at before each one."""
+
+    def check(self, context: RestoreContext) -> None:
+        """Raise ``PlanIsObsolete`` if ``secure`` would. This changes nothing, so ``--plan`` asks it too."""
+
+    @abstractmethod
+    def secure(self, call: StepCall) -> None:
+        """Look at it now, and save or carry over what is newer than the backup. If this raises, the step refuses."""
+
+
 class Step(JournalValue):
     """One step of a restore. Its fields are its arguments; they appear in plans, so they must not contain secrets."""
 
@@ -92,6 +107,8 @@ class Step(JournalValue):
     title: ClassVar[str]
     """What the step does, for the user. It may refer to a field as ``{name}``; override ``describe`` for more."""
     category: ClassVar[StepCategory] = StepCategory.DATA
+    stakes: ClassVar[tuple[Stake, ...]] = ()
+    """What the step overwrites or abandons. Without a stake, it can change only what the restore has created."""
     limit: ClassVar[ConcurrencyLimit | None] = None
     always_run: ClassVar[bool] = False
     """Repeat the step in every attempt, because its effect may have been reverted since."""
@@ -239,6 +256,17 @@ def _dump_step(step: Step) -> dict[str, Any]:
     return {"id": step.id, "action": step.action, "title": step.describe(), **dump_with_class(step)}
 
 
+StoredStep = Annotated[Step, PlainValidator(load_with_class), PlainSerializer(_dump_step)]
+
+
+class ChangeEntry(Value):
+    """A change that a step is about to make to a living system. The fields of ``revert`` are the state before."""
+
+    entry: Literal["change"] = "change"
+    step: str
+    revert: StoredStep
+
+
 def sort_steps(steps: Sequence[Step]) -> list[Step]:
     """Return the steps, each after those that it needs or awaits.
 
@@ -271,7 +299,7 @@ class RestorePlan(Value):
     request: RestoreRequest
     survey: Survey = NO_SURVEY
     mode: RestoreMode = RestoreMode.DATABASES
-    steps: tuple[Annotated[Step, PlainValidator(load_with_class), PlainSerializer(_dump_step)], ...] = ()
+    steps: tuple[StoredStep, ...] = ()
     """``needs`` and ``awaits`` determine when a step runs. Among steps that share a limit, this order does."""
     background: tuple[str, ...] = ()
     """The ids of the background loads: the steps that hold back only what uses their data."""
@@ -348,6 +376,11 @@ class RestorePlan(Value):
         if self.survey.refill:
             return shlex.join(["drkit", "restore", "--kubeconfig", str(self.survey.refill.kubeconfig)])
         return f"drkit restore --to {self.target}"
+
+    @property
+    def journal_directory(self) -> str:
+        """The name under which the restore keeps its journal and its lock."""
+        return REPAIR_JOURNALS if self.survey.repair else self.target
 
     @property
     def resume_command(self) -> str:
@@ -432,6 +465,8 @@ class RestoreContext:
     reporter: Reporter
     stack: ExitStack
     """Closes connections and temporary files at the end of the attempt."""
+    site: Site | None = None
+    """For saving live data; None in a context that only checks a plan."""
     restore_id: str = ""
     """It labels the created resources, and is the same in each attempt. Without a journal: empty, or ``plan``."""
     started: frozenset[str] = frozenset()
@@ -440,6 +475,8 @@ class RestoreContext:
     """Those of them that last ended by a signal, a kill or their deadline."""
     results: Mapping[str, StepResult] = field(default_factory=dict)
     """The results of the completed steps, by id."""
+    saves: list[SavedEntry] = field(default_factory=list)
+    """What the stakes have saved in all attempts, oldest first."""
     _shared: dict[object, Any] = field(default_factory=dict, init=False)
     _lock: threading.RLock = field(default_factory=threading.RLock, init=False)
 
@@ -477,6 +514,12 @@ class RestoreContext:
             if create not in self._shared:
                 self._shared[create] = create(self)
             return cast("T", self._shared[create])
+
+    def close(self) -> None:
+        """End all that the steps share, such as the cluster's lease. A later step opens again what it needs."""
+        with self._lock:
+            self._shared.clear()
+        self.stack.close()
 
     def results_of(self, result_class: type[R]) -> list[R]:
         return [result for result in self.results.values() if isinstance(result, result_class)]
@@ -536,7 +579,7 @@ class StepCall:
     """The step was started before, and any part of it may already be done."""
     task: Task
     """Receives the progress in bytes."""
-    record: Callable[[StepMessage], None]
+    record: Callable[[StepMessage | ChangeEntry | SavedEntry], None]
     unrestored: list[UnrestoredItem] = field(default_factory=list)
 
     @property
@@ -551,6 +594,10 @@ class StepCall:
     def inputs(self) -> list[StepResult]:
         """The results of the steps that this one needs."""
         return [self.context.results[need] for need in self.step.needs]
+
+    def before_change(self, revert: Step) -> None:
+        """Record the step that takes back what this one is about to do. Of two with the same id, the first counts."""
+        self.record(ChangeEntry(step=self.step.id, revert=revert))
 
     def warn(self, text: str) -> None:
         """Report something that could not be restored exactly, without failing the step."""

@@ -11,6 +11,7 @@ Each step runs inside these layers, from the outside in:
 4. A transient error repeats it after a pause.
 5. An unreadable archive repeats it with the source's archive in another vault.
 6. A deadline cancels it if it can be given up and makes no progress.
+7. ``stakes`` looks again at what it overwrites or abandons, and saves that.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from drkit.steps.progress import DataProgress, RestoreProgress
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry, VaultsEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import StepMessage, StepResult
+from drkit.steps.stakes import run_secured
 from drkit.vault.copies.copied_vault import used_copies
 
 MAX_PARALLEL_STEPS = 16
@@ -68,6 +70,14 @@ def step_classes(plan: RestorePlan) -> list[type[Step]]:
     """Return the classes whose checks a plan needs, in the order of these checks."""
     steps = sorted(plan.remaining_steps, key=lambda step: list(StepCategory).index(step.category))
     return list(dict.fromkeys(map(type, steps)))
+
+
+def check_stakes(context: RestoreContext) -> None:
+    """Raise ``PlanIsObsolete`` if a remaining step would refuse to run. Nothing is changed."""
+    remaining = [step for step in context.plan.remaining_steps if step.id not in context.results]
+
+    for stake in dict.fromkeys(stake for step in remaining for stake in step.stakes):
+        stake.check(context)
 
 
 class PlanExecutor:
@@ -120,6 +130,7 @@ class PlanExecutor:
                 for read in reads:
                     read.result()
 
+        check_stakes(context)
         self._context.sources.with_fallback(check, self._warn_of_fallback)
 
     def run(self, steps: Sequence[Step]) -> None:
@@ -292,15 +303,18 @@ def run_without_journal(context: RestoreContext) -> None:
     for step in context.plan.steps:
         call = unrecorded_call(step, context)
         with context.reporter.task(step.id) as call.task:
-            result = context.sources.with_fallback(partial(step.run, call), context.reporter.warn)
+            result = context.sources.with_fallback(partial(run_secured, call), context.reporter.warn)
 
-        context.results = {**context.results, step.id: result or StepResult()}
+        context.results = {**context.results, step.id: result}
 
 
 def unrecorded_call(step: Step, context: RestoreContext) -> StepCall:
     """Return a call whose messages go straight to the user, for work outside a journal."""
 
-    def report(message: StepMessage) -> None:
+    def report(message: RestoreEntry) -> None:
+        if not isinstance(message, StepMessage):
+            raise TypeError(f"{step.id} needs a journal")
+
         if message.message_type == "warning":
             context.reporter.warn(str(message.value))
         else:

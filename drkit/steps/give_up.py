@@ -33,6 +33,7 @@ from drkit.common.isolated_work import run_isolated
 from drkit.common.stall_timer import StallTimer
 from drkit.steps.base import StepCall
 from drkit.steps.results import GivenUp, StepResult
+from drkit.steps.stakes import run_secured
 
 _log = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ def run_with_deadline(call: StepCall) -> StepResult:
     step = call.step
     context = call.context
     if not step.can_be_given_up:
-        return step.run(call) or StepResult()
+        return run_secured(call)
 
     sources = context.sources.keys() & {step.source, *step.sources_at_stake(context.plan)}
     total_bytes = sum(context.sources[name].size for name in sources)
@@ -58,7 +59,7 @@ def run_with_deadline(call: StepCall) -> StepResult:
     if is_last_try:
         seconds *= min(1.0, _LAST_TRY_SECONDS / context.config.stall_timeout)
 
-    return run_isolated(StallTimer(seconds), lambda: step.run(call)) or StepResult()
+    return run_isolated(StallTimer(seconds), lambda: run_secured(call))
 
 
 def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:

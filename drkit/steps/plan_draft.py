@@ -99,6 +99,8 @@ class PlanDraft:
     """The recovery point that has the cluster's objects."""
 
     steps: defaultdict[RestorePhase, list[Step]] = field(default_factory=lambda: defaultdict(list))
+    fence: Step | None = None
+    """What ends the old cluster, if not the usual check that it is dead."""
     used_sources: list[str] = field(default_factory=list)
     """The sources that the steps read, possibly with repeats. Only these become the plan's ``sources``."""
     machines: list[PlannedMachine] = field(default_factory=list)

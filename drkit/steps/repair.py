@@ -57,6 +57,16 @@ class ExaminedNode(Value):
         return self.condition is NodeCondition.LOST
 
 
+class DataDirectory(Value):
+    """Where a node has the files of a claim, or of a ``hostPath`` that is named like one."""
+
+    node: str
+    claim: Ref
+    path: str
+    changed_at: float = 0.0
+    """When an entry was last added or removed, in seconds since 1970 on the node's clock; 0 if unknown."""
+
+
 class LostSource(Value):
     """A source whose data was on a lost node. ``selector`` is the argument of the undo that loads it."""
 

@@ -16,9 +16,9 @@ from drkit.common import state
 from drkit.common.redaction import mask_document
 from drkit.common.state_files import Journal
 from drkit.common.values import PreciseTimestamp, Value
-from drkit.steps.base import RestorePlan
+from drkit.steps.base import ChangeEntry, RestorePlan, Step
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, read_entries
-from drkit.steps.results import StepMessage, StepResult, StoredResult, UnrestoredItem
+from drkit.steps.results import SavedEntry, StepMessage, StepResult, StoredResult, UnrestoredItem
 from drkit.vault.points.archive_names import slug
 
 E = TypeVar("E")
@@ -72,7 +72,8 @@ class VaultsEntry(Value):
 
 
 RestoreEntry = Annotated[
-    PlanEntry | AttemptEntry | StatusEntry | VaultsEntry | StepMessage, Field(discriminator="entry")
+    PlanEntry | AttemptEntry | StatusEntry | VaultsEntry | StepMessage | ChangeEntry | SavedEntry,
+    Field(discriminator="entry"),
 ]
 
 
@@ -111,6 +112,15 @@ class RestoreHistory:
         return [result for result in self.results.values() if isinstance(result, result_class)]
 
     @property
+    def reverts(self) -> list[Step]:
+        """The steps that take the recorded changes back, the latest first. A retried step may see its own change."""
+        by_id: dict[str, Step] = {}
+        for change in self.entries_of(ChangeEntry):
+            by_id.setdefault(change.revert.id, change.revert)
+
+        return list(reversed(by_id.values()))
+
+    @property
     def source_vaults(self) -> dict[str, str]:
         """The vault from which each source was last read."""
         entries = self.entries_of(VaultsEntry)
@@ -144,4 +154,4 @@ def read_history(path: Path) -> RestoreHistory:
 
 def record_status(restore: RestoreSummary, status: RunStatus) -> None:
     """Append a new status to the journal of an earlier restore."""
-    open_journal(restore.plan.target, restore.restore_id).append(StatusEntry(status=status))
+    open_journal(restore.path.parent.name, restore.restore_id).append(StatusEntry(status=status))

@@ -87,6 +87,7 @@ class _Entry(Value):
     since: float = 0.0
     result: dict[str, Any] | None = None
     value: str | OldDnsRecord | Reminder = ""
+    revert: object = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,6 +105,8 @@ class RestoreSummary:
     """The DNS records that the restore has changed, as they were before."""
     last_active: datetime | None
     """When the last attempt recorded its last status. None if there is no such status."""
+    has_changes: bool = False
+    """Whether the journal has a change to a living system, which a teardown takes back."""
 
     @property
     def recovered_points(self) -> tuple[str, ...]:
@@ -183,6 +186,7 @@ def read_summary(path: Path) -> RestoreSummary | None:
         results={entry.step: entry.result for entry in entries if entry.result},
         old_records=first_old_records(entry.value for entry in entries),
         last_active=_last_active(entries),
+        has_changes=any(entry.revert for entry in entries),
     )
 
 

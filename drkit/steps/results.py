@@ -123,6 +123,18 @@ class StepMessage(Value):
     """A ``Reminder`` for ``reissue``, an ``OldDnsRecord`` for ``old-record``, and otherwise text."""
 
 
+class SavedEntry(Value):
+    """Live data that a stake has stored in a recovery point."""
+
+    entry: Literal["saved"] = "saved"
+    point: str
+    sources: tuple[str, ...]
+    node: str = ""
+    """The node that had the data, if the stake is one node."""
+    is_carried_over: bool = False
+    """Later steps read these sources from this point, and not from the planned one."""
+
+
 def dump_with_class(value: JournalValue) -> dict[str, Any]:
     """Return a step or a result as JSON data that names its class."""
     return {**to_document(value), "class": type(value).__name__}

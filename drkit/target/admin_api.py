@@ -67,8 +67,14 @@ class _ApiRoute(NamedTuple):
 
 
 def admin_api(call: StepCall) -> HttpApi:
-    """Return the shared client for the target's API. The first call may wait for the lease; see ``AdminApi.api``."""
-    return call.context.shared(AdminApi).api(call)
+    """Return the client for the target's API. The first call may wait for the lease; see ``AdminApi.api``.
+
+    In a cluster that was there before the restore, only a step with a stake can write through it.
+    """
+    api = call.context.shared(AdminApi).api(call)
+    may_write = call.context.plan.mode.is_rebuild or bool(call.step.stakes)
+
+    return api if may_write else api.read_only()
 
 
 class AdminApi:

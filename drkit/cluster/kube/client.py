@@ -90,12 +90,20 @@ class HttpApi:
     def __init__(self, transport: HttpTransport | SshTransport) -> None:
         self._unchecked_transport = transport
         self._check: Callable[[HttpApi], None] | None = None
+        self._may_write = True
 
     def checked_by(self, check: Callable[[HttpApi], None]) -> HttpApi:
         """Return a client that sends nothing else until ``check`` has returned once. It gets an unchecked client."""
         checked = HttpApi(self._unchecked_transport)
         checked._check = check
         return checked
+
+    def read_only(self) -> HttpApi:
+        """Return a client on the same connections that raises ``PermissionError`` instead of changing an object."""
+        reader = HttpApi(self._unchecked_transport)
+        reader._check = self._check
+        reader._may_write = False
+        return reader
 
     @property
     def is_checked(self) -> bool:
@@ -286,6 +294,10 @@ class HttpApi:
         retry: bool = True,
     ) -> Object:
         """Send a write request, which must be safe to repeat."""
+        is_dry_run = "dryRun" in (query or {})
+        if not (self._may_write or is_dry_run):
+            raise PermissionError(f"{method} {path} through a read-only client")
+
         target = f"{path}?{urlencode(query)}" if query else path
         headers = {"Accept": _JSON, "Content-Type": content_type}
         # For apply, the API server uses a YAML parser, which would treat U+0085 in a JSON string as a line break.

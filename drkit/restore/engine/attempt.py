@@ -23,6 +23,7 @@ from drkit.restore.engine.open_backups import Backups, remove_unused_recoveries
 from drkit.restore.engine.report import RestoreReport, build_report
 from drkit.restore.engine.report_output import prepare_report_page, save_report
 from drkit.restore.engine.waiting_pods import report_waiting_pods
+from drkit.restore.workloads.save_sources import carry_over
 from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import (
@@ -43,8 +44,11 @@ _UNWRITABLE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 
 @contextmanager
-def start_attempt(backups: Backups, target: str, *, resumed: str = "") -> Iterator[Attempt]:
+def start_attempt(backups: Backups, target: str, *, resumed: str = "", reverts: bool = False) -> Iterator[Attempt]:
     """Yield the first attempt of a new restore, or the next one of the restore with the id ``resumed``.
+
+    Args:
+        reverts: the attempt takes that restore back, which may have finished.
 
     Raises:
         TargetNotEmpty: another restore holds the target's lock.
@@ -56,7 +60,7 @@ def start_attempt(backups: Backups, target: str, *, resumed: str = "") -> Iterat
         earlier = read_history(journal.path) if resumed else RestoreHistory(journal.path.stem, ())
 
         summary = read_summary(journal.path) if resumed else None
-        if summary and summary.finished:
+        if summary and summary.finished and not reverts:
             raise PreflightFailed(f"the restore to {target} has already finished", "see its report")
 
         attempt = Attempt(backups, journal, earlier, stack)
@@ -137,21 +141,32 @@ class Attempt:
 
         return report
 
+    def revert(self) -> RestoreHistory:
+        """Play the recorded changes backwards, and return the journal. From here on, the restore cannot be resumed."""
+        context = self._backups.reverting(self._earlier, self._stack)
+        executor = PlanExecutor(context, self._record)
+        executor.preflight()
+
+        self._record(StatusEntry(status=RunStatus.DESTROYED))
+        executor.run(context.plan.steps)
+        self._record(StatusEntry(status=RunStatus.REMOVED))
+
+        return self._history
+
     @property
     def _history(self) -> RestoreHistory:
         return RestoreHistory(self._earlier.restore_id, tuple(self._entries))
 
     def _context(self, plan: RestorePlan) -> RestoreContext:
-        context = self._backups.context(plan, self._stack, restore_id=self._earlier.restore_id)
-
-        # What earlier attempts did, by step id. A stopped step was killed, interrupted or stalled. The results also
-        # include this attempt's recovery.
-        context.started = frozenset(self._earlier.steps)
-        context.results = self._history.results
-        context.stopped = self._earlier.stopped
+        context = self._backups.continued(self._earlier, plan, self._stack)
+        context.results = self._history.results  # these include this attempt's recovery
 
         if self._earlier.source_vaults:
             self._stay_with_earlier_vaults(context)
+
+        for saved in context.saves:
+            if saved.is_carried_over:
+                carry_over(context, self._backups.descriptor(self._backups.catalog.find(saved.point)))
         return context
 
     def _stay_with_earlier_vaults(self, context: RestoreContext) -> None:

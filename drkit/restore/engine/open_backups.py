@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
+from itertools import pairwise
 
 from drkit.backup.prune.run import RESUME_PERIOD
 from drkit.cluster.topology import ClusterTopology
@@ -26,9 +27,9 @@ from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
 from drkit.steps.request import LATEST, RestoreRequest
-from drkit.steps.restore_journal import RestoreEntry
+from drkit.steps.restore_journal import RestoreEntry, RestoreHistory
 from drkit.steps.restore_summaries import points_in_use
-from drkit.steps.results import RecoveredPoints, StepMessage
+from drkit.steps.results import RecoveredPoints, SavedEntry, StepMessage
 from drkit.vault.base import ConfiguredVaults, Vault
 from drkit.vault.copies.copied_vault import report_to
 from drkit.vault.linked_archives import LinkedArchives
@@ -56,6 +57,8 @@ class Backups:
     verifier: Verifier
     catalog: Catalog
     reporter: Reporter
+    site: Site | None = None
+    """Where a stake saves live data."""
     started: float = field(default_factory=time.monotonic)
     """When the command started, on the monotonic clock. The measured RTO counts from here."""
     warnings: list[str] = field(default_factory=list)
@@ -180,8 +183,28 @@ class Backups:
             topology=self.topology(sources),
             reporter=self.reporter,
             stack=stack,
+            site=self.site,
             restore_id=restore_id,
         )
+
+    def continued(self, history: RestoreHistory, plan: RestorePlan, stack: ExitStack) -> RestoreContext:
+        """Return the context for a plan that goes on where the attempts in a journal have ended."""
+        context = self.context(plan, stack, restore_id=history.restore_id)
+
+        context.started = frozenset(history.steps)
+        context.stopped = history.stopped
+        context.results = history.results
+        context.saves = history.entries_of(SavedEntry)
+        return context
+
+    def reverting(self, history: RestoreHistory, stack: ExitStack) -> RestoreContext:
+        """Return the context whose plan takes back the changes in a journal, one after the other."""
+        reverts = history.reverts
+        in_turn = [step.replace(needs=(previous.id,)) for previous, step in pairwise(reverts)]
+
+        context = self.continued(history, history.plan, stack)
+        context.plan = history.plan.replace(steps=(*reverts[:1], *in_turn), background=())
+        return context
 
     def recover(self, context: RestoreContext, record: Callable[[RestoreEntry], None] = lambda _: None) -> None:
         """Run the recovery steps of a plan, and add their points and their warnings."""
@@ -228,6 +251,7 @@ def backups_of(site: Site, listed: ListedBackups, reporter: Reporter) -> Backups
         verifier=site.verifier,
         catalog=listed.catalog,
         reporter=reporter,
+        site=site,
         started=site.started,
     )
 

@@ -29,6 +29,7 @@ from drkit.restore.engine.one_moment import describe_mismatches
 from drkit.restore.engine.open_backups import Backups, other_vault_warnings
 from drkit.restore.engine.select_sources import Selection, SourceSelector
 from drkit.restore.engine.step_order import order_steps
+from drkit.restore.engine.way import RESTORE, Way
 from drkit.sources.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import KINDS, continuous_kinds, kind_of
 from drkit.steps.base import RestorePlan, Step, sort_steps
@@ -47,7 +48,9 @@ _log = logging.getLogger(__name__)
 _RECOVERY_CHOICE = "a continuously archived database loses the least with --at and a time just before the loss"
 
 
-def build_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
+def build_plan(
+    backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY, way: Way = RESTORE
+) -> RestorePlan:
     """Return the plan for a resolved request and the catalog as it is.
 
     If gaps that the user has not accepted leave too little for a plan, the result has these gaps and no steps.
@@ -59,7 +62,7 @@ def build_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SU
     """
     selector = SourceSelector(backups, request)
     try:
-        selection, plan, used = _select_and_plan(selector, request, survey)
+        selection, plan, used = _select_and_plan(selector, request, survey, way)
     except DrkitError:
         if request.allow_data_loss or not selector.gaps:
             raise
@@ -118,16 +121,16 @@ def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
 
 
 def _select_and_plan(
-    selector: SourceSelector, request: RestoreRequest, survey: Survey
+    selector: SourceSelector, request: RestoreRequest, survey: Survey, way: Way
 ) -> tuple[Selection, RestorePlan, Sequence[SelectedSource]]:
     """Plan with the best backups, and once more if that needs a vault which is no longer configured.
 
     Only the plan shows which backups it reads. An unused backup in such a vault is no gap. If planning fails,
     such a vault may be the cause. The error is raised only if none is involved.
     """
-    selection = selector.select()
+    selection = way.select(selector)
     try:
-        plan, used = _plan_steps(selector.backups, request, survey, selection)
+        plan, used = _plan_steps(selector.backups, request, survey, way, selection)
     except (ConfigurationError, PreflightFailed) as error:
         if not selector.note_unconfigured_vaults(_possible_causes(error, selection)):
             raise
@@ -136,7 +139,7 @@ def _select_and_plan(
             return selection, plan, used
 
     selection = selector.select_in_configured_vaults()
-    plan, used = _plan_steps(selector.backups, request, survey, selection)
+    plan, used = _plan_steps(selector.backups, request, survey, way, selection)
     return selection, plan, used
 
 
@@ -149,7 +152,7 @@ def _possible_causes(error: ConfigurationError | PreflightFailed, selection: Sel
 
 
 def _plan_steps(
-    backups: Backups, request: RestoreRequest, survey: Survey, selection: Selection
+    backups: Backups, request: RestoreRequest, survey: Survey, way: Way, selection: Selection
 ) -> tuple[RestorePlan, Sequence[SelectedSource]]:
     """Return a plan with its steps, and the backups that it reads."""
     if request.operation is Operation.EXTRACT:
@@ -181,7 +184,7 @@ def _plan_steps(
         draft.cluster_backup = backups.descriptor(available[rebuilding_kinds()[RestoreMode.MANIFESTS]].point)
         draft.warn(*survey.refill.warnings)
 
-    plan = complete_draft(draft).replace(sites=_find_sites(backups, draft, sources))
+    plan = complete_draft(draft, way).replace(sites=_find_sites(backups, draft, sources))
     return plan, [available[name] for name in dict.fromkeys(draft.used_sources)]
 
 
@@ -198,7 +201,7 @@ def _plan_table(config: Config, request: RestoreRequest, databases: Sequence[Sel
     return empty_plan(config, request).replace(steps=(step,))
 
 
-def complete_draft(draft: PlanDraft) -> RestorePlan:
+def complete_draft(draft: PlanDraft, way: Way = RESTORE) -> RestorePlan:
     """Ask the kinds for their steps, and return the ordered plan."""
     for kind in KINDS.values():
         kind.restorer.narrow(draft)
@@ -209,7 +212,9 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
         from drkit.restore.engine import cluster_plan  # noqa: PLC0415 - slow to import
 
         cluster_plan.plan_before_sources(draft)
+        way.plan_before_sources(draft)
         _plan_sources(draft)
+        way.plan_after_sources(draft)
         cluster_plan.plan_after_sources(draft)
 
     steps = order_steps(draft)

@@ -23,7 +23,7 @@ from drkit.restore.engine.open_backups import Backups, open_backups, remove_unus
 from drkit.restore.engine.planner import build_plan, empty_plan, with_recovery
 from drkit.restore.engine.request_checks import check_request
 from drkit.restore.engine.resolve_request import require_items, resolve_request
-from drkit.restore.undo.points import choose_points
+from drkit.restore.engine.way import RESTORE, Way
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode, with_code
 from drkit.steps.policies import Operation
@@ -42,61 +42,69 @@ class Preparation:
     request: RestoreRequest
     """The request with full names. The plan's own request also has the points that an undo has found."""
     plan: RestorePlan
+    way: Way
+
+    def final_plan(self, provisional: RestorePlan) -> RestorePlan:
+        """Plan again, once the recovery from the WAL has added its points to the backups."""
+        return plan_restore(self.backups, provisional.request, provisional.survey, self.way)
 
 
-def prepare(site: Site, request: RestoreRequest, operation: Operation, reporter: Reporter) -> Preparation:
-    """Open the backups, and plan an operation.
+def prepare(site: Site, request: RestoreRequest, way: Way, reporter: Reporter) -> Preparation:
+    """Open the backups, and plan one way back.
 
     Raises:
         UsageError: the options contradict each other, or a name is ambiguous.
         NoSuchPoint: no backup has what the request names.
         PreflightFailed, ConfigurationError: the backups have a gap, or do not fit the target.
     """
-    request = request.replace(operation=operation)
+    request = request.replace(operation=way.operation)
     check_request(site.config, request)
 
     backups = open_backups(site, request, reporter)
-    if operation is Operation.EXTRACT and request.allow_data_loss:
+    if way.operation is Operation.EXTRACT and request.allow_data_loss:
         backups = backups.in_configured_vaults()  # the search for the named items cannot read any other vault
 
     request = resolve_request(backups, request)
-    return Preparation(backups, request, build_first_plan(backups, request))
+    return Preparation(backups, request, build_first_plan(backups, request, way=way), way)
 
 
-def build_first_plan(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
+def build_first_plan(
+    backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY, way: Way = RESTORE
+) -> RestorePlan:
     """Return the plan that a resolved request starts with. It may be provisional."""
-    if request.policies.searches_for_deleted:  # an undo looks for the last backup that has the named items
-        return plan_with_recovery(backups, *choose_points(backups, request))
-
-    plan = plan_with_recovery(backups, request, survey)
+    plan = plan_with_recovery(backups, *way.look(backups, request, survey), way)
 
     # An extraction notices a missing path by itself, and a check would read all names in the volume a second time.
-    # A refill has taken its items from the backup.
+    # A refill has taken its items from the backup, and an undo has chosen its points by them.
     extracts_paths = request.operation is Operation.EXTRACT and request.paths
-    if not (extracts_paths or survey.refill):
+    if not (extracts_paths or survey.refill or request.policies.searches_for_deleted):
         require_items(backups, request)
 
     return plan
 
 
-def plan_with_recovery(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
+def plan_with_recovery(
+    backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY, way: Way = RESTORE
+) -> RestorePlan:
     """Return the final plan, or a provisional one if a database must first be recovered from its WAL."""
     only_recovery = with_recovery(empty_plan(backups.config, request, survey), backups.config)
     needs_recovery = bool(only_recovery.steps)
     if not needs_recovery:
-        return plan_restore(backups, request, survey)
+        return plan_restore(backups, request, survey, way)
     if not request.policies.keeps_journal:  # a table or an extraction overwrites nothing, so it needs no confirmation
         return only_recovery
 
     # A plan from the dumps lets the restore refuse or prompt before a long recovery.
     try:
-        return with_recovery(plan_restore(backups, request, survey), backups.config)
+        return with_recovery(plan_restore(backups, request, survey, way), backups.config)
     except NoSuchPoint:
         _log.info("planning only the recovery: no point has the requested source, but the WAL may")
         return only_recovery
 
 
-def plan_restore(backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY) -> RestorePlan:
+def plan_restore(
+    backups: Backups, request: RestoreRequest, survey: Survey = NO_SURVEY, way: Way = RESTORE
+) -> RestorePlan:
     """Return the plan for the backups as they are, unless it has a gap that the user has not accepted.
 
     The refusal names all losses, because ``--allow-data-loss`` would accept all of them.
@@ -105,7 +113,7 @@ def plan_restore(backups: Backups, request: RestoreRequest, survey: Survey = NO_
         ConfigurationError: a backup is in a vault that is no longer configured.
         PreflightFailed: the plan has another gap.
     """
-    plan = build_plan(backups, request, survey)
+    plan = build_plan(backups, request, survey, way)
     gaps = with_code(plan.findings, PlanCode.GAP)
     if not gaps or request.allow_data_loss:
         return plan
@@ -128,6 +136,6 @@ def recovering(preparation: Preparation) -> Iterator[RestorePlan]:
         stack.callback(remove_unused_recoveries)
         if plan.is_provisional:
             backups.recover(backups.context(plan, stack))
-            plan = plan_restore(backups, plan.request, plan.survey)
+            plan = preparation.final_plan(plan)
 
         yield plan

@@ -20,18 +20,18 @@ from drkit.steps.plan_draft import PlanDraft, RestorePhase
 
 
 def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
-    """Return all steps of the plan, each with the steps that it waits for."""
+    """Return all steps of the plan, each with the steps that it waits for.
+
+    Raises:
+        ValueError: a step was added to a phase that this plan does not have.
+    """
     phases = draft.steps
     request = draft.request
     graph = _Graph(has_background=bool(phases[RestorePhase.BACKGROUND_DATA]))
     # A rehearsal gets no traffic, and changes nothing that belongs to the live cluster.
     takes_over = draft.mode.is_rebuild and draft.policies.succeeds_old_cluster
     is_move = draft.policies.moves_live_cluster
-    fence = [Fence(old_is_dead=request.old_is_dead)] if takes_over else []
-    if is_move:
-        from drkit.restore.move.steps import ShutDownOldCluster  # noqa: PLC0415 - slow to import
-
-        fence = [ShutDownOldCluster()]
+    fence = [draft.fence or Fence(old_is_dead=request.old_is_dead)] if takes_over else []
 
     # The old machines' addresses can be reused only once those machines are off.
     fenced = graph.add(fence if request.replace_servers else ())
@@ -81,6 +81,11 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
         graph.add(cutover.comparison, after=moved + verified)
 
     graph.add(phases[RestorePhase.HANDOVER], after=verified)
+
+    drafted = {step.id for steps in phases.values() for step in steps}
+    if dropped := drafted - {step.id for step in graph.steps}:
+        raise ValueError(f"drafted, but not ordered: {', '.join(sorted(dropped))}")
+
     return tuple(graph.steps)
 
 
@@ -119,4 +124,6 @@ class _Graph:
 
 def _connect_steps(draft: PlanDraft) -> list[Step]:
     uses_cluster = any(steps for phase, steps in draft.steps.items() if phase is not RestorePhase.EXTERNAL_DATA)
-    return [CheckApi()] if uses_cluster else []
+    starts_api = draft.survey.repair is not None
+
+    return [CheckApi()] if uses_cluster and not starts_api else []

@@ -27,6 +27,7 @@ from drkit.common.waiting import poll
 from drkit.restore.gitops.backup_state import is_earlier_time, read_backed_up
 from drkit.restore.gitops.decisions import ChangedObject, GitState, decide_pauses
 from drkit.restore.gitops.report import list_resume_tasks
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.apply_object import with_type_meta
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.create_paused import PausedReconcilers
@@ -72,6 +73,7 @@ class PauseReconcilers(Step):
     action = "pause-gitops"
     title = "pause what Flux and Argo CD deploy there, if they are installed"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         state = context.shared(_read_state)
@@ -139,6 +141,7 @@ class ResumeReconcilers(Step):
     action = "resume-gitops"
     title = "resume Flux and Argo CD, unless Git would undo the restore"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> StepResult:
         return StepResult(tasks=list_resume_tasks(_resume(call)))

@@ -15,7 +15,7 @@ from drkit.restore.engine.attempt import start_attempt
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.report import RestoreReport
 from drkit.restore.move.old_cluster import moving
-from drkit.steps.policies import Operation
+from drkit.restore.move.steps import MOVE
 from drkit.steps.request import RestoreRequest
 from drkit.vault.site import Site
 
@@ -56,7 +56,7 @@ def move_cluster(site: Site, request: RestoreRequest, confirm: Confirm, reporter
             "the backup is incomplete, so a move would lose data", "fix the errors above: drkit setup check"
         )
 
-    preparation = prepare(site, request.replace(point=first.id), Operation.MOVE, reporter)
+    preparation = prepare(site, request.replace(point=first.id), MOVE, reporter)
     backups = preparation.backups
     require_ready(backups, preparation.plan)
 

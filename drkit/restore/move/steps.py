@@ -19,18 +19,30 @@ from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.restore.cutover.fencing import Fence, FencedCluster, cloud_controller_takes_over
 from drkit.restore.cutover.old_cluster import recorded_nodes
+from drkit.restore.engine.way import Way
 from drkit.restore.rebuild import install_k3s
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
 from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.policies import Operation
 from drkit.steps.results import FinalPoint
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import TargetMachines
 
 
-def plan_move(draft: PlanDraft) -> None:
+class _Move(Way):
+    operation = Operation.MOVE
+
+    def plan_after_sources(self, draft: PlanDraft) -> None:
+        _plan_move(draft)
+
+
+MOVE = _Move()
+
+
+def _plan_move(draft: PlanDraft) -> None:
     """Load the files and create the database servers ahead of the final backup, and send the changes after it."""
     for phase in (RestorePhase.BACKGROUND_DATA, RestorePhase.DATA):
         early = [step for step in draft.steps[phase] if isinstance(step, LoadVolume | MergeFiles | RecreateCluster)]
@@ -42,6 +54,7 @@ def plan_move(draft: PlanDraft) -> None:
     draft.steps[RestorePhase.BACKGROUND_RELEASE].clear()
 
     draft.add(RestorePhase.FINAL_BACKUP, TakeFinalBackup())
+    draft.fence = ShutDownOldCluster()
 
     for load in draft.steps[RestorePhase.PRELOAD]:
         if isinstance(load, RestoreHostPath):

@@ -423,6 +423,11 @@ def enable_k3s(node: Node, role: Role) -> None:
     enable_unit(node, UNITS[role])
 
 
+def stop_k3s(node: Node, role: Role) -> None:
+    """Stop k3s. Its pods keep running."""
+    run_script(node, 'systemctl stop "$1"', UNITS[role], deadline=_START_SECONDS)
+
+
 def disable_k3s(node: Node, role: Role) -> None:
     """Stop k3s and its containers on a node that drkit cannot power off, and keep it from starting at the next boot."""
     run_script(node, _DISABLE_SCRIPT, UNITS[role], deadline=_START_SECONDS)

@@ -33,6 +33,7 @@ from drkit.restore.engine.report import PlanPreview, RestoreReport
 from drkit.restore.engine.request_checks import check_given_up, check_options
 from drkit.restore.engine.resolve_request import resolve_request
 from drkit.restore.refill import rebuilt_cluster
+from drkit.restore.refill.steps import REFILL
 from drkit.restore.refill.survey import survey_objects
 from drkit.restore.undo.live_changes import list_changes
 from drkit.restore.undo.run import UndoPreview, run_undo
@@ -117,7 +118,7 @@ def could_refill(backups: Backups) -> bool:
 
     try:
         request = request.replace(only=_select_data(list(backups.select(request, ()).chosen)))
-        plan = plan_restore(backups, request, Survey(refill=any_cluster))
+        plan = plan_restore(backups, request, Survey(refill=any_cluster), REFILL)
         refusals = [*assess_plan(backups, plan).refusals, *assess_volumes(backups, plan)]
     except DrkitError as error:
         refusals = [error]
@@ -143,7 +144,7 @@ def resume_refill(
     _require_old_is_dead(site, plan.request, topology, refill, reporter)
 
     with rebuilt_cluster.as_live_cluster(site, refill) as live_site:
-        return run.resume(live_site, request, confirm, reporter)
+        return run.resume(live_site, request, confirm, reporter, REFILL)
 
 
 @contextmanager
@@ -165,7 +166,8 @@ def _surveying(site: Site, request: RestoreRequest, kubeconfig: Path, reporter: 
             refill = _survey(backups, request, refill, chosen)
 
         request = request.replace(only=_with_namespaces_of_objects(request.only, refill))
-        preparation = Preparation(backups, request, build_first_plan(backups, request, Survey(refill=refill)))
+        plan = build_first_plan(backups, request, Survey(refill=refill), REFILL)
+        preparation = Preparation(backups, request, plan, REFILL)
         yield _Surveyed(live_site=live_site, preparation=preparation, refill=refill, topology=topology)
 
 
@@ -199,7 +201,7 @@ def _with_namespaces_of_objects(selectors: tuple[str, ...], refill: Refill) -> t
 
 def _survey(backups: Backups, request: RestoreRequest, refill: Refill, chosen: list[SelectedSource]) -> Refill:
     """Show each kind a plan that loads all data. It may also read the sources that this plan does not use."""
-    plan = plan_restore(backups, request, Survey(refill=refill))
+    plan = plan_restore(backups, request, Survey(refill=refill), REFILL)
     plan = with_readable_sources(plan, backups, chosen)
 
     with ExitStack() as stack:

@@ -13,28 +13,36 @@ from drkit.cluster.kube.resources import PODS
 from drkit.cluster.kube.restore_record import RESTORE_RECORD_PATH, build_restore_record, query_restore_record
 from drkit.common.errors import TargetNotEmpty
 from drkit.common.findings import Finding, Severity
+from drkit.restore.engine.way import Way
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.ready_pods import count_ready
 from drkit.sources.objects.restore.backed_up_objects import read_objects
 from drkit.sources.objects.restore.handover_steps import WorkingBefore
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.policies import Operation
 from drkit.steps.refill import UNFINISHED_KEY
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import MANIFESTS_SOURCE
 
 
-def plan_refill(draft: PlanDraft) -> None:
-    """Add both steps to the plan of a refill."""
-    applications = draft.cluster_backup.applications if draft.cluster_backup else ()
-    namespaces = [application.name for application in applications]
-    names = sorted({name for application in applications for name in application.public_names})
+class _Refill(Way):
+    operation = Operation.REFILL
 
-    # Each attempt checks that the old nodes are dead.
-    draft.used_sources += [source.name for source in draft.of_kind("topology")]
+    def plan_before_sources(self, draft: PlanDraft) -> None:
+        applications = draft.cluster_backup.applications if draft.cluster_backup else ()
+        namespaces = [application.name for application in applications]
+        names = sorted({name for application in applications for name in application.public_names})
 
-    draft.add(RestorePhase.NODES, BeginRefill())
-    draft.add(RestorePhase.HANDOVER, FinishRefill(applications=tuple(namespaces), public_names=tuple(names)))
+        # Each attempt checks that the old nodes are dead.
+        draft.used_sources += [source.name for source in draft.of_kind("topology")]
+
+        draft.add(RestorePhase.NODES, BeginRefill())
+        draft.add(RestorePhase.HANDOVER, FinishRefill(applications=tuple(namespaces), public_names=tuple(names)))
+
+
+REFILL = _Refill()
 
 
 class BeginRefill(Step):
@@ -43,6 +51,7 @@ class BeginRefill(Step):
     action = "begin-refill"
     title = "record this restore in the cluster"
     category = StepCategory.CLUSTER
+    stakes = (LIVE_DATA,)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:  # noqa: ARG002 - it always changes
         yield PlannedChange(self.title)
@@ -64,6 +73,7 @@ class FinishRefill(Step):
     action = "finish-refill"
     title = "record that the cluster has its data"
     category = StepCategory.CLUSTER
+    stakes = (LIVE_DATA,)
 
     source: str = MANIFESTS_SOURCE
     applications: tuple[str, ...]

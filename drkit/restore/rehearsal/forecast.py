@@ -11,8 +11,8 @@ from drkit.common.progress import Reporter
 from drkit.config.model import Config
 from drkit.restore.engine.prepare import Preparation, prepare
 from drkit.restore.engine.rehearsal_record import ClusterShape
+from drkit.restore.engine.way import RESTORE
 from drkit.steps.plan_contents import PlannedMachine
-from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.target.infrastructure import Infrastructure, machine_target
 from drkit.target.providers.base import HourlyPrice
@@ -38,7 +38,7 @@ class Forecast(PriceEstimate):
 
 def forecast_rebuild(site: Site, target: str, reporter: Reporter) -> Forecast:
     """Return the forecast for the newest backups. Raises the errors of ``prepare`` and of ``forecast_of``."""
-    return forecast_of(prepare(site, RestoreRequest(target=target), Operation.RESTORE, reporter))
+    return forecast_of(prepare(site, RestoreRequest(target=target), RESTORE, reporter))
 
 
 def estimate_price(config: Config, target: str, topology: ClusterTopology, reporter: Reporter) -> PriceEstimate:

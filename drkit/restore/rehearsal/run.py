@@ -25,6 +25,7 @@ from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.rehearsal_record import RehearsalRecord, group_checks, save_record
 from drkit.restore.engine.report import RestoreReport, measure_steps
 from drkit.restore.engine.request_checks import check_request, get_target
+from drkit.restore.engine.way import RESTORE
 from drkit.restore.rehearsal.blank_machine import blank_machine
 from drkit.restore.rehearsal.drills import run_drills
 from drkit.restore.rehearsal.forecast import Forecast, forecast_of
@@ -35,7 +36,6 @@ from drkit.restore.rehearsal.removal import rehearsing
 from drkit.restore.rehearsal.report import describe_omitted_steps, list_untested, save_page
 from drkit.restore.rehearsal.restored_data import check_data, verified_sources
 from drkit.restore.rehearsal.sites import SitePlan, plan_sites, with_health_urls
-from drkit.steps.policies import Operation
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.target.isolation.attempts import BlockedAttempt
 from drkit.target.providers.base import HourlyPrice
@@ -140,7 +140,7 @@ class _Rehearsal:
 
         with blank_machine(self._site, from_vault=request.from_vault) as machine:
             self._rebuild_started = machine.site.started
-            preparation = prepare(machine.site, request, Operation.RESTORE, self._reporter)
+            preparation = prepare(machine.site, request, RESTORE, self._reporter)
             production = read_production(preparation)
 
             forecast = forecast_of(preparation)

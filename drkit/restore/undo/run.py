@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import datetime
 from itertools import takewhile
 
@@ -31,7 +32,6 @@ from drkit.restore.engine.open_backups import Backups
 from drkit.restore.engine.prepare import (
     Preparation,
     build_first_plan,
-    plan_restore,
     plan_with_recovery,
     prepare,
     recovering,
@@ -40,6 +40,7 @@ from drkit.restore.engine.previous_runs import read_previous
 from drkit.restore.engine.report import RestoreReport
 from drkit.restore.engine.resolve_request import sources_with_items
 from drkit.restore.engine.undo_request import is_one_table
+from drkit.restore.engine.way import Way
 from drkit.restore.undo.live_changes import (
     LiveData,
     NotSaved,
@@ -48,6 +49,7 @@ from drkit.restore.undo.live_changes import (
     overwritten_by,
     removal_commands,
 )
+from drkit.restore.undo.points import choose_points
 from drkit.sources.interfaces.restorer import CreatedTable, RestoredTable
 from drkit.sources.kinds import continuous_archives, find_kind
 from drkit.sources.selectors import known_sources, resolve_archived
@@ -57,6 +59,7 @@ from drkit.steps.plan_contents import PlannedChange, PlannedSource
 from drkit.steps.policies import Operation
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.restore_summaries import restore_time
+from drkit.steps.survey import Survey
 from drkit.target.live_objects import AlsoNeeded, MissingFromBackup
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.model import Point
@@ -66,6 +69,16 @@ _log = logging.getLogger(__name__)
 
 _DUMPED_KINDS = frozenset({"command", "database", "globals"})
 _CLUSTERS = "clusters.postgresql.cnpg.io/"
+
+
+class Undo(Way):
+    """Looks for the last backup that has the named items."""
+
+    operation = Operation.UNDO
+
+    def look(self, backups: Backups, request: RestoreRequest, survey: Survey) -> tuple[RestoreRequest, Survey]:
+        is_table = request.operation is Operation.TABLE
+        return (request, survey) if is_table else choose_points(backups, request)
 
 
 class UndoPreview(Value):
@@ -128,7 +141,7 @@ def _undo_with_files_saved(
 
 
 def _prepare_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> Preparation:
-    return prepare(site, request.as_typed("drkit", "undo", *request.only), Operation.UNDO, reporter)
+    return prepare(site, request.as_typed("drkit", "undo", *request.only), Undo(), reporter)
 
 
 def run_undo(
@@ -144,7 +157,7 @@ def run_undo(
     with start_attempt(backups, plan.target) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            plan = plan_restore(backups, plan.request, plan.survey)
+            plan = preparation.final_plan(plan)
 
         # The cluster may have changed during the prompt or the recovery.
         preview = _preview(backups, plan)
@@ -235,7 +248,7 @@ def _compare_with_live(preparation: Preparation, failed_dumps: Collection[str] =
         added = [error.selector]
 
     request = request.replace(only=(*added, *request.only))
-    grown = Preparation(backups, request, build_first_plan(backups, request, plan.survey))
+    grown = replace(preparation, request=request, plan=build_first_plan(backups, request, plan.survey, preparation.way))
     return _compare_with_live(grown, failed_dumps)
 
 

@@ -15,6 +15,7 @@ from drkit.common import process, stall_timer
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.interfaces.source import AfterHook, Details
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
@@ -51,6 +52,7 @@ class RunAfterHook(Step):
 
     action = "after-hook"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     workload: Ref
     recorded_in: str

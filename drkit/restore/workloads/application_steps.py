@@ -33,6 +33,7 @@ from drkit.cluster.workloads.pod_specs import controller_identity, object_identi
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.health_section import HealthUrl
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.k3s.pinned_workloads import find_pinned_workloads
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.readiness import unready_reason
@@ -133,6 +134,7 @@ class RestartSettingsReaders(Step):
     action = "restart-readers"
     title = "restart the pods that still run with the settings from before the undo"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> RestartedWorkloads:
         api = admin_api(call)

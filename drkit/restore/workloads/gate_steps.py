@@ -23,6 +23,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.values import Ref
 from drkit.restore.workloads.application_steps import HeldData, plan_application_steps
 from drkit.restore.workloads.changed_images import list_changed_images
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -62,6 +63,7 @@ class HoldDataUsers(Step):
     title = "keep the pods that use this data from running until it is restored"
     category = StepCategory.OBJECTS
     always_run = True  # each attempt needs its gatekeeper
+    stakes = (LIVE_DATA,)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         live = context.shared(LiveObjects)
@@ -121,6 +123,7 @@ class ReleaseDataUsers(Step):
     action = "release-pods"
     title = "start the pods that have waited for this data"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> None:
         context = call.context

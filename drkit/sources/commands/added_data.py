@@ -17,7 +17,7 @@ from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import find_target_pod, source_config
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod, find_workloads
 from drkit.sources.commands.workload_start import starts_empty
-from drkit.sources.interfaces.saved_state import SavedState
+from drkit.sources.interfaces.saved_state import LIVE_DATA, SavedState
 from drkit.steps.base import RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
@@ -30,6 +30,7 @@ class DeleteAddedData(Step):
     action = "delete-added-data"
     is_essential = False
     title = "delete the data that was added to {workload} since the backup"
+    stakes = (LIVE_DATA,)
 
     workload: Ref
 

@@ -36,7 +36,7 @@ from drkit.sources.commands.workload_start import (
     require_own_storage,
     starts_empty,
 )
-from drkit.sources.interfaces.saved_state import SavedState
+from drkit.sources.interfaces.saved_state import LIVE_DATA, SavedState
 from drkit.sources.volumes.direct_reads import FedProgram, PodFeed
 from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
@@ -63,6 +63,7 @@ class LoadDump(Step):
 
     action = "load-dump"
     title = "load the dump in a pod of {workload}"
+    stakes = (LIVE_DATA,)
     limit = ConcurrencyLimit("dumps", PARALLEL_LOADS)
     loads_source = True
 

@@ -23,6 +23,7 @@ from drkit.sources.images.containerd import NodeImages
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.oci_archive import select_images
 from drkit.sources.interfaces.restorer import Restorer
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.volumes.direct_reads import NodeFeed
 from drkit.steps.base import Step, StepCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -73,6 +74,7 @@ class ImportImages(Step):
 
     action = "images"
     title = "import the saved container images on the nodes that do not have them"
+    stakes = (LIVE_DATA,)
 
     source: str = IMAGES
 

@@ -19,7 +19,7 @@ from drkit.common import stall_timer
 from drkit.common.errors import TargetNotEmpty
 from drkit.config.sections import LiveTarget
 from drkit.sources.interfaces.source import Source
-from drkit.steps.base import RestoreContext, Step, StepCall
+from drkit.steps.base import RestoreContext, Stake, Step, StepCall
 from drkit.vault.points.descriptor import SourceEntry
 
 Store = Callable[[Sequence[str], Sequence[Source]], None]
@@ -90,3 +90,17 @@ class SavedState:
             f"to save and replace it, if drkit backs up this cluster: {undo}\n"
             "to overwrite it for good, repeat the command with --no-save",
         )
+
+
+class _LiveData(Stake):
+    """The data and objects of a running cluster. A step compares each item that it opens with ``SavedState``."""
+
+    def secure(self, call: StepCall) -> None:
+        saved = call.context.shared(SavedState)
+        has_promised_to_save = saved.is_required and call.context.policies.swaps_live_data
+
+        if has_promised_to_save and saved.store is None:
+            raise PermissionError(f"the step {call.step.id} would run before the live data is saved")
+
+
+LIVE_DATA = _LiveData()

@@ -23,7 +23,7 @@ from drkit.common.errors import PreflightFailed, PrerequisiteRefused, RestoreFai
 from drkit.common.text_format import format_size, printable_name
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
-from drkit.sources.interfaces.saved_state import OpeningStep, SavedState
+from drkit.sources.interfaces.saved_state import LIVE_DATA, OpeningStep, SavedState
 from drkit.sources.volumes.agent.protocol import as_pattern
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
@@ -87,6 +87,8 @@ class _Conflicts(Value):
 
 class _ClaimStep(Step):
     """A step that runs the agent in the volume of one claim."""
+
+    stakes = (LIVE_DATA,)
 
     limit = ConcurrencyLimit("volumes", len(RESTORE_TRANSFER_SLOTS))
 

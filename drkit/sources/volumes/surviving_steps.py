@@ -25,6 +25,7 @@ from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.apply_object import RESERVE_FOR_CLAIM
 from drkit.sources.objects.restore.selection import NO_NAMESPACE
 from drkit.sources.volumes.claim_access import ClaimAccess
@@ -71,6 +72,7 @@ class ReuseVolume(Step):
     action = "reuse-volume"
     title = "give {claim} its volume {volume} again"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     claim: Ref
     volume: str
@@ -154,6 +156,7 @@ class RenewClaim(Step):
 
     action = "renew-claim"
     title = "give {claim} a new volume: its old one is on a node that the cluster no longer has"
+    stakes = (LIVE_DATA,)
 
     claim: Ref
     manifest: Object

@@ -17,11 +17,10 @@ from drkit.common.progress import PlainReporter
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.report_output import format_result
 from drkit.restore.undo import run as undo_run
-from drkit.restore.undo.run import UndoResult
+from drkit.restore.undo.run import Undo, UndoResult
 from drkit.restore.workloads.gate_steps import connected_addresses
 from drkit.sources.objects.restore.steps import RestoreOwners
 from drkit.sources.postgres.restore.password_step import is_password_of
-from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from tests.support.lab.live_wiki import CNPG, DEPLOYMENTS, WIKI, LiveWiki, definition, live_wiki
 from tests.support.waiting import until
@@ -74,7 +73,7 @@ def files(wiki: LiveWiki) -> set[str]:
 
 def test_addresses_of_connected_clients_are_known_before_the_undo(wiki: LiveWiki) -> None:
     request = RestoreRequest(only=("database/articles",))
-    preparation = prepare(wiki.site, request, Operation.UNDO, PlainReporter())
+    preparation = prepare(wiki.site, request, Undo(), PlainReporter())
 
     with ExitStack() as stack, wiki.postgres.dsn("articles").connect() as client:
         context = preparation.backups.context(preparation.plan, stack, restore_id="plan")

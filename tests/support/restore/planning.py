@@ -11,9 +11,12 @@ from drkit.config.model import Config
 from drkit.restore.engine.mode import choose_mode
 from drkit.restore.engine.planner import complete_draft
 from drkit.restore.engine.request_checks import check_options
+from drkit.restore.engine.way import RESTORE
+from drkit.restore.move.steps import MOVE
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.points.applications import Application, DataItem, Protection
 from drkit.vault.points.descriptor import SourceEntry
@@ -106,7 +109,7 @@ def plan_restore(
         draft.topology = as_topology(backup.topology)
         draft.cluster_backup = descriptor(NOON, list(backup.lost)).replace(applications=backup.applications)
 
-    plan = complete_draft(draft)
+    plan = complete_draft(draft, MOVE if request.operation is Operation.MOVE else RESTORE)
     return plan.replace(sources=tuple(PlannedSource(name, "", 0, 0) for name in dict.fromkeys(draft.used_sources)))
 
 

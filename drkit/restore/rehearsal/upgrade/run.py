@@ -35,6 +35,7 @@ from drkit.common.waiting import poll
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.report import RestoreReport
 from drkit.restore.engine.request_checks import get_target
+from drkit.restore.engine.way import RESTORE
 from drkit.restore.rehearsal.machines import open_rehearsal_cluster, rebuild, removing_machines
 from drkit.restore.rehearsal.production import read_backed_up_objects, read_production
 from drkit.restore.rehearsal.removal import rehearsing
@@ -44,7 +45,6 @@ from drkit.restore.rehearsal.upgrade.k3s_release import require_upgrade, stage_r
 from drkit.restore.rehearsal.upgrade.manifest_file import apply_manifests
 from drkit.restore.rehearsal.upgrade.under_probes import ProbedUpgrade
 from drkit.sources.objects.upgrade_effects import LOST_PATCH, UpgradeEffects
-from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.vault.site import Site
 
@@ -100,7 +100,7 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
             "HCLOUD_TOKEN=… drkit init adds one",
         )
 
-    preparation = prepare(site, request.restore, Operation.RESTORE, reporter)
+    preparation = prepare(site, request.restore, RESTORE, reporter)
     effects = UpgradeEffects(read_backed_up_objects(preparation))
     sites = plan_sites(read_production(preparation), site.config).sites
 

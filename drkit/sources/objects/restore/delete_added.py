@@ -16,7 +16,7 @@ from drkit.cluster.kube.restorable import SKIPPED_KINDS, SkipRule
 from drkit.cluster.workloads.cluster_pods import ClusterPods, as_workloads
 from drkit.common.errors import KubeRefused
 from drkit.common.values import Ref
-from drkit.sources.interfaces.saved_state import SavedState
+from drkit.sources.interfaces.saved_state import LIVE_DATA, SavedState
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import exportable_kinds
 from drkit.sources.objects.partial_manifests import has_failed
@@ -50,6 +50,7 @@ class DeleteAddedObjects(Step):
     action = "delete-added"
     title = "delete the objects that were added to {namespace} since the backup"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     source: str = MANIFESTS_SOURCE
     namespace: str

@@ -16,6 +16,7 @@ from drkit.cluster.workloads.pod_specs import REPLICATED_KINDS
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.ready_pods import count_ready
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.field_managers import return_fields
@@ -35,6 +36,7 @@ class ReturnFields(Step):
     action = "field-managers"
     title = "return each field to its manager, such as Helm"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     source: str = MANIFESTS_SOURCE
 

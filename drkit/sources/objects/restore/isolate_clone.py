@@ -14,6 +14,7 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.cluster.workloads.account_permissions import OPERATES_POSTGRES, accounts_with, service_account
 from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.delay_start import DELAY_SECONDS, IsolatedClone
 from drkit.sources.objects.restore.namespace_clone import creates_pods
@@ -39,6 +40,7 @@ class IsolateClone(Step):
     action = "isolate-clone"
     title = "close the clone's network with a policy; nothing is cloned unless test pods fail to get out"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def is_skipped(self, context: RestoreContext) -> bool:
         return not _clones_with_pods(context)

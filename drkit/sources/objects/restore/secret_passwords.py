@@ -19,6 +19,7 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.resources import SECRETS
 from drkit.cluster.kube.restorable import is_account_token
 from drkit.common.values import Ref
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, object_selectors
 from drkit.steps.base import RestoreContext, Step
 
@@ -32,6 +33,8 @@ _MAX_PASSWORD_LENGTH = 256
 
 class PasswordStep(Step):
     """A step that gives the accounts of a database server the passwords in the restored Secrets."""
+
+    stakes = (LIVE_DATA,)
 
     @abstractmethod
     def known_passwords(self, context: RestoreContext) -> Collection[str]:

@@ -32,7 +32,7 @@ from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.patch_section import ChartPatch, ObjectPatch
-from drkit.sources.interfaces.saved_state import SavedState
+from drkit.sources.interfaces.saved_state import LIVE_DATA, SavedState
 from drkit.sources.objects.apply_order import ApplyPhase, can_be_operator
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore import owners, readiness
@@ -91,6 +91,7 @@ class ApplyOutcome(NamedTuple):
 class _ApplyStep(Step):
     action = "apply"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     source: str = MANIFESTS_SOURCE
 
@@ -232,6 +233,7 @@ class ApplyDatabaseObjects(Step):
     action = "database-objects"
     title = "apply the poolers and other objects of the CloudNativePG clusters"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> StepResult:
         api = admin_api(call)
@@ -259,6 +261,7 @@ class RestoreOwners(Step):
     action = "owners"
     title = "restore owner references, so that operators recognize their objects"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
@@ -281,6 +284,7 @@ class ApplyPatches(Step):
     action = "patches"
     title = "apply the declared patches again"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
@@ -317,6 +321,7 @@ class VerifyObjects(Step):
     is_essential = False
     title = "compare all objects with the backup; check that nodes and operators are ready"
     category = StepCategory.VERIFICATION
+    stakes = (LIVE_DATA,)
 
     source: str = MANIFESTS_SOURCE
 

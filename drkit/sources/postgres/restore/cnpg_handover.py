@@ -15,6 +15,7 @@ from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import KubeRefused, PreflightFailed, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.cnpg_objects import recreated_clusters
 from drkit.sources.postgres.restore.cnpg_spec import finishing_patch
 from drkit.sources.postgres.restore.staging_database import application_name
@@ -38,6 +39,7 @@ class RestoreBootstrap(Step):
     action = "bootstrap"
     title = "restore the bootstrap settings of the CloudNativePG clusters"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> None:
         for cluster in recreated_clusters(call.context):

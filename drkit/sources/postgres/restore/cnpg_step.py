@@ -23,6 +23,7 @@ from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefused, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
 from drkit.sources.objects.restore.cnpg_objects import CreatedCluster
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
@@ -55,6 +56,7 @@ class RecreateCluster(Step):
     action = "postgres"
     title = "recreate the CloudNativePG cluster and wait for its primary"
     prepares_retry = True
+    stakes = (LIVE_DATA,)
 
     cluster: Ref
     broken: str = ""

@@ -39,6 +39,7 @@ from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget, source_matches, source_names
 from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.workload_start import find_obstacle, starts_empty
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.cnpg_objects import recreated_clusters
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
@@ -93,6 +94,8 @@ class StartedServer(StepResult):
 
 class _ServerStep(Step):
     """A step that works on a PostgreSQL server."""
+
+    stakes = (LIVE_DATA,)
 
     cluster: Ref | None = None
     """The CloudNativePG cluster or the workload; None for a server that is reached through a connection string."""

@@ -23,7 +23,7 @@ from drkit.sources.commands.workload_start import (
     name_loading_volume,
     require_own_storage,
 )
-from drkit.sources.interfaces.saved_state import SavedState
+from drkit.sources.interfaces.saved_state import LIVE_DATA, SavedState
 from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.client.pod_login import RunningServer
 from drkit.sources.postgres.details import DumpDetails, PodServer
@@ -48,6 +48,8 @@ _LOCAL_ADDRESSES = frozenset({"", "localhost", "127.0.0.1", "::1"})
 
 
 class _WorkloadStep(Step):
+    stakes = (LIVE_DATA,)
+
     workload: Ref
 
     @property

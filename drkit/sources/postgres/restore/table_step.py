@@ -9,6 +9,7 @@ from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
 from drkit.sources.interfaces.restorer import CreatedTable, RestoredTable
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
@@ -27,6 +28,7 @@ class RestoreTable(Step):
     action = "table"
     instead_of_done = RESULT_IS_NEEDED
     title = "create a new table from the rows in the backup"
+    stakes = (LIVE_DATA,)
 
     request: TableRequest
 

@@ -1,0 +1,24 @@
+"""The one revert: it plays the changes in a restore's journal backwards.
+
+Before a step changes a living system, it records the step that takes the change back. Those steps run like any others,
+in a further attempt. So each has its stakes, which save what it replaces, and an interrupted revert can be repeated.
+"""
+
+from contextlib import ExitStack
+
+from drkit.restore.engine.attempt import start_attempt
+from drkit.restore.engine.open_backups import Backups
+from drkit.steps.executor import PlanExecutor
+from drkit.steps.restore_journal import RestoreHistory
+
+
+def check_revert(backups: Backups, history: RestoreHistory) -> None:
+    """Raise ``PreflightFailed`` if the changes cannot be taken back. Nothing is changed."""
+    with ExitStack() as stack:
+        PlanExecutor(backups.reverting(history, stack), lambda _: None).preflight()
+
+
+def revert(backups: Backups, history: RestoreHistory) -> RestoreHistory:
+    """Take back all recorded changes, and return the journal with the results. The restore can then not be resumed."""
+    with start_attempt(backups, history.plan.journal_directory, resumed=history.restore_id, reverts=True) as attempt:
+        return attempt.revert()

@@ -1,0 +1,155 @@
+"""The data on one node, whatever its role: finding it and stopping its writers over SSH, without the API server."""
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
+from pathlib import PurePosixPath
+from typing import Final
+
+from drkit.cluster.k3s import DATA_DIRECTORY
+from drkit.cluster.nodes.base import Node
+from drkit.common.values import Ref
+from drkit.config.model import Config
+from drkit.restore.rebuild import install_k3s
+from drkit.sources.volumes.claim_access import VolumeDirectory
+from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.source import OpenedVolume
+from drkit.steps.plan_contents import Role
+from drkit.steps.repair import DataDirectory
+from drkit.vault.points.descriptor import SourceEntry
+
+LOCAL_PATH: Final = re.compile(r"(?P<volume>pvc-[0-9a-f-]{36})_(?P<namespace>[a-z0-9-]+)_(?P<claim>[a-z0-9.-]+)")
+"""How the local-path provisioner names a directory."""
+
+_END_SECONDS: Final = 600.0
+
+# The arguments are directories. Prints the time of the last change and the path of each directory in them.
+_LIST_SCRIPT: Final = """
+for parent; do
+    [ ! -d "$parent" ] || find "$parent/" -mindepth 1 -maxdepth 1 -xtype d -printf '%C@ %p\\n'
+done
+"""
+
+# Prints the processes of the pods with the given UIDs, which have a cgroup each. systemd writes "-" as "_".
+_PROCESSES_FUNCTION: Final = """
+processes() {
+    for uid; do
+        find /sys/fs/cgroup -name cgroup.procs \\( -path "*pod$uid*" -o -path "*pod$(echo "$uid" | tr - _)*" \\) \\
+            -exec cat {} + 2>/dev/null
+    done
+}
+"""
+
+# Gives each PostgreSQL primary in these pods a fast shutdown. It sends all its WAL to the standbys before it exits.
+_STOP_PRIMARIES_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
+for pid in $(processes "$@"); do
+    data=/proc/$pid/cwd
+    [ -f "$data/postmaster.pid" ] && ! [ -e "$data/standby.signal" ] || continue
+    pid_in_pod=$(awk '$1 == "NSpid:" {{ print $NF }}' "/proc/$pid/status")
+    [ "$(head -n 1 "$data/postmaster.pid")" = "$pid_in_pod" ] || continue
+
+    kill -INT "$pid"
+    for tenth in $(seq 600); do
+        [ -f "$data/postmaster.pid" ] || break
+        sleep 0.1
+    done
+done
+"""
+
+# A running kubelet starts the containers again at once, so only the present processes are awaited. The pause
+# container stays, and with it the pod's address.
+_END_CONTAINERS_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
+running() {{
+    for pid; do
+        grep -qvE '^[0-9]+ \\((pause\\)|.*\\) Z)' "/proc/$pid/stat" 2>/dev/null && echo "$pid"
+    done
+}}
+
+left=$(running $(processes "$@"))
+[ -z "$left" ] || kill -TERM $left 2>/dev/null
+for tenth in $(seq 600); do
+    left=$(running $left)
+    [ "$left" ] || exit 0
+    [ "$tenth" -lt 300 ] || kill -KILL $left 2>/dev/null
+    sleep 0.1
+done
+echo 'some pods do not stop' >&2
+exit 1
+"""
+
+
+def backed_up_directories(sources: Iterable[SourceEntry]) -> Iterator[DataDirectory]:
+    """Yield the place from which each volume among the sources was read."""
+    for source in sources:
+        if source.kind == "volumes":
+            volume = VolumeDetails.of(source)
+            yield DataDirectory(
+                node=volume.node, claim=Ref.parse(source.name.removeprefix("volumes/")), path=volume.path
+            )
+
+
+def find_directories(node: Node, known: Sequence[DataDirectory]) -> list[DataDirectory]:
+    """Return the directories of volumes that a node has now: those of the ``known`` ones, and all of local-path.
+
+    A claim that was created again may have several. All but the known or else the newest one get another name.
+    """
+    claims = {directory.path: directory.claim for directory in known if directory.node == node.name}
+    parents = {f"{DATA_DIRECTORY}/storage", *(str(PurePosixPath(path).parent) for path in claims)}
+    changed = _list_directories(node, sorted(parents))
+
+    found = {claim: path for path, claim in claims.items() if path in changed}
+    for path, _changed_at in sorted(changed.items(), key=itemgetter(1), reverse=True):
+        match = LOCAL_PATH.fullmatch(PurePosixPath(path).name)
+        if match is None or path in found.values():
+            continue
+
+        claim = Ref(match["namespace"], match["claim"])
+        found[Ref(claim.namespace, f"{claim.name}@{match['volume']}") if claim in found else claim] = path
+
+    return [
+        DataDirectory(node=node.name, claim=claim, path=path, changed_at=changed[path])
+        for claim, path in sorted(found.items())
+    ]
+
+
+def _list_directories(node: Node, parents: Sequence[str]) -> dict[str, float]:
+    lines = install_k3s.run_script(node, _LIST_SCRIPT, *parents).splitlines()
+    times_and_paths = (line.split(" ", maxsplit=1) for line in lines)
+
+    return {str(PurePosixPath(path)): float(time) for time, path in times_and_paths}
+
+
+def open_directories(config: Config, node: Node, directories: Iterable[DataDirectory]) -> list[OpenedVolume]:
+    """Return the sources that read all files of these directories, also those that a backup leaves out."""
+    return [
+        OpenedVolume.of(directory.claim, VolumeDirectory(node=node, path=directory.path), config.default_data_vaults)
+        for directory in directories
+    ]
+
+
+def list_pods(node: Node) -> set[str]:
+    """Return the UIDs of the pods that a node's kubelet has started, without the static pods."""
+    names = (PurePosixPath(path).name for path in _list_directories(node, ["/var/lib/kubelet/pods"]))
+
+    return {name for name in names if re.fullmatch("[0-9a-f-]{36}", name)}
+
+
+def stop_primaries(node: Node, pods: Iterable[str]) -> None:
+    """Shut down the PostgreSQL primaries in the pods with these UIDs, so that their standbys have every row."""
+    install_k3s.run_script(node, _STOP_PRIMARIES_SCRIPT, *sorted(pods), deadline=_END_SECONDS)
+
+
+def end_containers(node: Node, pods: Iterable[str]) -> None:
+    """End the containers of the pods with these UIDs. They get 30 seconds to write what they have in memory."""
+    install_k3s.run_script(node, _END_CONTAINERS_SCRIPT, *sorted(pods), deadline=_END_SECONDS)
+
+
+def stop_node(node: Node, role: Role) -> None:
+    """Stop k3s for good, and end its pods in such a way that their files have all that they have acknowledged."""
+    install_k3s.stop_k3s(node, role)
+
+    pods = list_pods(node)
+    stop_primaries(node, pods)
+    end_containers(node, pods)
+
+    install_k3s.disable_k3s(node, role)
