@@ -122,6 +122,7 @@ def resources_for_plan(
         replaced_nodes={machine.name: machine.old_node for machine in machines},
         keeps_other_nodes=repair is not None,
     )
+    desired = replace(desired, old_is_dead=plan.request.old_is_dead)
 
     if repair:
         lost = {node.name for node in repair.lost}

@@ -202,6 +202,15 @@ class LabProvider:
             for container in self._old_containers(lab, desired).values():
                 running.power_on(container)
 
+    def restart_old_machines(self, desired: DesiredResources) -> tuple[str, ...]:
+        with _open_lab(self._engine, self._lab_name) as lab:
+            containers = self._old_containers(lab, desired)
+            for container in containers.values():
+                running.cut_power(container)
+                running.power_on(container)
+
+        return tuple(containers)
+
     def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
         if not desired.balancers:
             return ()

@@ -58,6 +58,12 @@ class ProviderSuite:
         provider.power_on_old_machines(desired)
         assert not any(server.off for server in provider.old_machine_statuses(desired) if server.exists)
 
+    def test_restart_leaves_every_old_server_on(self, provider: Provider, desired: DesiredResources) -> None:
+        known = {server.name for server in provider.fence(desired) if server.exists}
+
+        assert set(provider.restart_old_machines(desired)) == known
+        assert not any(server.off for server in provider.old_machine_statuses(desired) if server.exists)
+
     def test_load_balancer_targets_only_the_new_servers(self, provider: Provider, desired: DesiredResources) -> None:
         provider.ensure_shared_resources(desired)
         for server in desired.servers:

@@ -23,7 +23,7 @@ from drkit.cluster import health_urls
 from drkit.cluster.kube import kubeconfig
 from drkit.cluster.topology import hetzner_resources
 from drkit.common import process
-from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty
+from drkit.common.errors import PreflightFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.restore.cutover import old_cluster
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
@@ -120,11 +120,7 @@ class Fence(Step):
         _require_fenceable(call.context, state)
 
         infrastructure = call.context.shared(Infrastructure)
-        try:
-            fenced = infrastructure.provider.fence(infrastructure.desired)
-        except ProviderFailed as error:
-            error.hint = f"{error.hint}; {old_cluster.OLD_IS_DEAD_HINT}" if error.hint else old_cluster.OLD_IS_DEAD_HINT
-            raise
+        fenced = infrastructure.provider.fence(infrastructure.desired)
 
         for endpoint in old_cluster.probe_endpoints(state.responding):
             call.warn(f"{endpoint} still answers, although the provider reports it as powered off")

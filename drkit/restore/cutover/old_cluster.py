@@ -40,7 +40,7 @@ from drkit.cluster.topology import ClusterTopology, RecordedNode, hetzner_resour
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.text_format import join_host_port
 from drkit.config.sections import ClusterConfig
-from drkit.target.providers.base import SSH_PORT, OldMachineStatus
+from drkit.target.providers.base import OLD_IS_DEAD_HINT, SSH_PORT, OldMachineStatus
 from drkit.target.providers.hetzner.project import resource_addresses
 
 _log = logging.getLogger(__name__)
@@ -50,9 +50,6 @@ _CONNECT_SECONDS_IF_DELETED = 1.25
 """For a probe that only confirms the provider's report. Linux repeats a lost first packet after one second."""
 
 
-OLD_IS_DEAD_HINT = (
-    "if the machines are lost for good, add --old-is-dead (they are not checked, so two clusters could write)"
-)
 POWER_OFF_HINT = (
     "to keep the surviving nodes and their newer data, run `drkit restore` without a target\n"
     f"to give them up, power off the old machines, which a restore renames to NAME-old-…; {OLD_IS_DEAD_HINT}"

@@ -42,6 +42,10 @@ SSH_PORT = 22
 WEB_PORTS = (80, 443)
 _API_PORT = 6443
 
+OLD_IS_DEAD_HINT = (
+    "if the machines are lost for good, add --old-is-dead (they are not checked, so two clusters could write)"
+)
+
 _RESTORE_ID = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """A valid label value: up to 63 characters, with no hyphen at either end."""
 
@@ -84,6 +88,7 @@ class Provider(Protocol):
         """Create or adopt a machine, and wait until it runs. Call ``ensure_shared_resources`` first.
 
         This first renames the old machine that has the name. With ``desired.replace``, it also powers that one off.
+        With ``desired.old_is_dead``, the new machine gets another name or address if the old one cannot give it up.
         """
         ...
 
@@ -115,12 +120,20 @@ class Provider(Protocol):
     def fence(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         """Remove the old machines from the load balancers, power them off and return their status.
 
-        A provider that cannot do this reports them as not off.
+        A provider that cannot do this reports them as not off. So it does for a machine that cannot be powered
+        off, if ``desired.old_is_dead``.
         """
         ...
 
     def power_on_old_machines(self, desired: DesiredResources) -> None:
         """Power on the old machines that the provider has. Call ``destroy`` first, so that only one cluster runs."""
+        ...
+
+    def restart_old_machines(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Power on the old machines that are off, reset those that run, and return the names of both.
+
+        A machine that the provider cannot restart causes only a warning. This does not wait for the machines to boot.
+        """
         ...
 
     def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
@@ -194,6 +207,8 @@ class DesiredResources:
     Attributes:
         restore_id: stored as a label on every created resource.
         replace: whether ``old_servers`` are powered off before the new machines exist, and hand over their addresses.
+        old_is_dead: whether the user has confirmed that ``old_servers`` cannot come back. A request about one of them
+            may then fail with a warning.
         keeps_other_nodes: whether the machines replace only some nodes of a cluster, whose others keep their traffic.
         expires: when a rehearsal's resources expire (RFC 3339, UTC). Empty for a real restore.
         volumes: the provider's ids of the volumes that the cluster keeps using.
@@ -215,6 +230,7 @@ class DesiredResources:
     old_servers: tuple[OldMachine, ...] = ()
     _: KW_ONLY
     replace: bool = False
+    old_is_dead: bool = False
     keeps_other_nodes: bool = False
     expires: str = ""
     volumes: tuple[int, ...] = ()

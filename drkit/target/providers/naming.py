@@ -103,6 +103,18 @@ def retired_name(name: str, restore_id: str) -> str:
     return name[:room].rstrip("-.") + suffix
 
 
+def substitute_name(name: str, restore_id: str) -> str:
+    """Return the name for a new machine whose own name an old one cannot give up, such as ``k3s-w1-new-3fa9c2``."""
+    return _append_within_limit(name, f"-new-{short_id(restore_id)}")
+
+
+def planned_name(name: str, labels: Mapping[str, str]) -> str:
+    """Return the name that a machine should have had, if it has a ``substitute_name``. Otherwise return ``name``."""
+    node = labels.get(NODE_NAME, "")
+    is_substitute = name == substitute_name(node, labels.get(CREATED_BY, ""))
+    return node if is_substitute else name
+
+
 def mark_created(restore_id: str, labels: Mapping[str, str] | None = None, expires: str = "") -> dict[str, str]:
     """Return ``labels`` marked as created by a restore, without any other label of drkit's.
 

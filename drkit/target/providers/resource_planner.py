@@ -413,14 +413,14 @@ class _ResourcePlanner:
         addresses = self._node_addresses(node) if node else self._machine_addresses(old_name)
 
         for server in self._recorded("servers"):
-            if server["name"] == old_name:
+            if _planned_name(server) == old_name:
                 return server
 
         # Nodes report their own addresses. A compromised node could report those of another node to get its firewall
         # rules, so a Hetzner server that has a node's name is never matched by address.
         node_names = {other["name"] for other in self._old_nodes}
         for server in self._recorded("servers"):
-            if server["name"] not in node_names and addresses & project.resource_addresses(server):
+            if _planned_name(server) not in node_names and addresses & project.resource_addresses(server):
                 return server
 
         return {}
@@ -448,7 +448,7 @@ class _ResourcePlanner:
                 if old_name := self._replaced_nodes.get(member.name):
                     addresses[old_name] = frozenset(self._machine_addresses(old_name))
 
-        ids = {str(server["name"]): server["id"] for server in self._recorded("servers")}
+        ids = {_planned_name(server): server["id"] for server in self._recorded("servers")}
         return old_servers.select_old_servers(addresses, ids)
 
     def _old_resources(self) -> Iterable[OldResource]:
@@ -660,6 +660,10 @@ class _ResourcePlanner:
 
     def _config_error(self, key: str, expected: str) -> ConfigurationError:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
+
+
+def _planned_name(server: Raw) -> str:
+    return naming.planned_name(server["name"], server.get("labels") or {})
 
 
 def _size_of(server: Raw) -> MachineSize | None:

@@ -99,6 +99,10 @@ class SshProvider:
     def power_on_old_machines(self, desired: DesiredResources) -> None:
         """Do nothing: this provider has powered none off."""
 
+    def restart_old_machines(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Do nothing: this provider has no control of the power."""
+        return ()
+
     def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
         return ()
 

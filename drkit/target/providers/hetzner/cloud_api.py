@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 
 _log = logging.getLogger(__name__)
+
+_is_hurried = ContextVar("is_hurried", default=False)
 
 RawResource = dict[str, Any]
 """A resource as returned by the API."""
@@ -83,6 +86,8 @@ _ACTIONS_PER_REQUEST = 25
 _MAX_PAGES = 1000
 _REQUEST_SECONDS = 30.0
 _MAX_BACKOFF_SECONDS = 15.0
+_HURRIED_RETRY_PAUSES = 10
+_HURRIED_ACTION_SECONDS = 60.0
 _POLLS_PER_REPORT = 15
 """The progress of a running action is shown after this many polls."""
 
@@ -311,7 +316,8 @@ class HetznerApi:
         """
         actions = list(actions)
         running = _with_status(actions, "running")
-        deadline = time.monotonic() + self.timeout
+        seconds = min(self.timeout, _HURRIED_ACTION_SECONDS) if _is_hurried.get() else self.timeout
+        started = time.monotonic()
         polls = 0
 
         with self._poller.watching(action.id for action in running):
@@ -322,7 +328,7 @@ class HetznerApi:
                 actions = [self._poller.latest(action) for action in actions]
                 running = _with_status(actions, "running")
                 if running:
-                    self._check_progress(running[0], deadline=deadline, polls=polls)
+                    self._check_progress(running[0], started=started, seconds=seconds, polls=polls)
 
         if failed := _with_status(actions, "error"):
             raise _convert_failed_action(failed[0])
@@ -336,11 +342,11 @@ class HetznerApi:
         if not poll(condition, seconds=self.timeout, interval=self.pause):
             raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "see status.hetzner.com")
 
-    def _check_progress(self, action: BoundAction, *, deadline: float, polls: int) -> None:
-        """Give up on a running action after the deadline. Until then, show its progress from time to time."""
-        if time.monotonic() > deadline:
+    def _check_progress(self, action: BoundAction, *, started: float, seconds: float, polls: int) -> None:
+        """Give up on a running action after ``seconds``. Until then, show its progress from time to time."""
+        if time.monotonic() > started + seconds:
             raise ProviderFailed(
-                f"Hetzner: {action.command} is still running after {self.timeout:.0f} s ({action.progress} %)",
+                f"Hetzner: {action.command} is still running after {seconds:.0f} s ({action.progress} %)",
                 "see status.hetzner.com",
             )
 
@@ -402,7 +408,8 @@ class HetznerApi:
                 failure.final = find_certificate_error(error) is not None
                 raise failure from error
 
-        backoff = Backoff(seconds=self.timeout, first_pause=self.pause, longest_pause=_MAX_BACKOFF_SECONDS)
+        seconds = min(self.timeout, _HURRIED_RETRY_PAUSES * self.pause) if _is_hurried.get() else self.timeout
+        backoff = Backoff(seconds=seconds, first_pause=self.pause, longest_pause=_MAX_BACKOFF_SECONDS)
         return retry(attempt, lambda error: None if error.final else backoff, report=self.reporter.note)
 
 
@@ -455,6 +462,16 @@ class IgnoredErrors(AbstractContextManager[object]):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         return isinstance(error, ProviderFailed) and error.code in self._codes
+
+
+@contextmanager
+def hurried() -> Iterator[None]:
+    """Give up early on this thread's requests and actions, because they concern a server that may never respond."""
+    token = _is_hurried.set(True)
+    try:
+        yield
+    finally:
+        _is_hurried.reset(token)
 
 
 @contextmanager

@@ -31,6 +31,7 @@ from drkit.target.providers.base import (
 )
 from drkit.target.providers.hetzner import servers
 from drkit.target.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, require_resource
+from drkit.target.providers.hetzner.shared_resources import created_servers, planned_name
 
 if TYPE_CHECKING:
     from hcloud.firewalls import BoundFirewall, FirewallRule
@@ -104,7 +105,7 @@ def admit_new_servers(api: HetznerApi, desired: DesiredResources) -> list[str]:
     """Give the firewalls the addresses of the new Hetzner servers, and return the names of those that have changed."""
     restore_id = desired.restore_id
     all_servers = api.client.servers.get_all()
-    new_servers = {str(server.name): server for server in all_servers if is_created_by(server, restore_id)}
+    new_servers = {planned_name(server): server for server in all_servers if is_created_by(server, restore_id)}
     successors = _find_successors(desired, new_servers)
 
     changed: list[str] = []
@@ -146,7 +147,9 @@ def remove_own_firewall(api: HetznerApi, desired: DesiredResources) -> None:
         return
 
     etcd_members = [spec.name for spec in desired.servers if spec.role == ETCD and name in spec.firewalls]
-    etcd_ids = {require_resource(api.client.servers, member).id for member in etcd_members}
+    etcd_ids = {
+        server.id for server in created_servers(api, desired.restore_id) if planned_name(server) in etcd_members
+    }
 
     applied_to = firewall.applied_to or ()
     leaving = [entry for entry in applied_to if entry.server is None or entry.server.id not in etcd_ids]

@@ -39,7 +39,7 @@ from drkit.target.providers.hetzner.cloud_api import (
     require_resource,
 )
 from drkit.target.providers.hetzner.original_states import NetworkAttachment, OriginalBalancer, OriginalFloatingIp
-from drkit.target.providers.hetzner.shared_resources import created_servers, ensure_resource
+from drkit.target.providers.hetzner.shared_resources import created_servers, ensure_resource, planned_name
 
 if TYPE_CHECKING:
     from hcloud.load_balancers import BoundLoadBalancer, LoadBalancerTarget
@@ -172,7 +172,8 @@ def assign_floating_ips(api: HetznerApi, desired: DesiredResources) -> list[Desi
             continue
 
         existing.append(floating_ip)
-        new_server = require_resource(api.client.servers, floating_ip.server)
+        substitute = find_by_name(api.client.servers, naming.substitute_name(floating_ip.server, desired.restore_id))
+        new_server = substitute or require_resource(api.client.servers, floating_ip.server)
         current_id = address.server.id if address.server else None
         if current_id == new_server.id:
             continue
@@ -231,11 +232,10 @@ def _desired_targets(api: HetznerApi, spec: DesiredLoadBalancer, desired: Desire
     An old server may have the same labels, and must not receive traffic if it comes back.
     """
     all_servers = api.client.servers.get_all()
-    new_servers = [
-        server for server in all_servers if server.name in spec.targets and is_created_by(server, desired.restore_id)
-    ]
+    created = [server for server in all_servers if is_created_by(server, desired.restore_id)]
+    new_servers = [server for server in created if planned_name(server) in spec.targets]
 
-    missing = set(spec.targets) - {server.name for server in new_servers}
+    missing = set(spec.targets) - {planned_name(server) for server in new_servers}
     if missing:
         raise ProviderFailed(f"{spec.name}: Hetzner servers for its targets not found: {', '.join(sorted(missing))}")
 
@@ -424,7 +424,7 @@ def get_target_health(api: HetznerApi, desired: DesiredResources, name: str) -> 
 
 def health_of(targets: Iterable[LoadBalancerTarget], members: Iterable[BoundServer]) -> Iterator[TargetHealth]:
     """Yield the health at each port of those ``members`` that are among the targets."""
-    names = {server.id: str(server.name) for server in members}
+    names = {server.id: planned_name(server) for server in members}
 
     for target in _expand_selectors(targets):
         if target.server is None or target.server.id not in names:

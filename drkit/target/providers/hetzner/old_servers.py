@@ -3,17 +3,21 @@
 ``drkit.restore.engine.step_order`` decides when. No old server is ever deleted.
 
 - ``fence``, in the step of that name, removes them from the load balancer, cuts their power and detaches their volumes.
-- ``power_on`` starts them again, if the user gives up a move.
+- ``power_on`` starts them again, if the user gives up a move. ``restart`` also resets those that run.
 - ``free_name`` renames an old server, so that its replacement and the node keep one name. Drills, the next fence and
   Hetzner's cloud controller find a node's server by that name. A running server does not notice the change.
 - With ``--replace``, ``release_addresses`` and ``free_name`` also hand an old server's Primary IPs to its replacement,
   and power it off if it still runs. In a repair, a k3s server hands over its private address too.
+
+Hetzner may be unable to do any of this if a server's host has failed. With ``--old-is-dead``, each such request
+therefore fails soon, and only with a warning.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,7 +25,7 @@ from drkit.common.errors import ProviderFailed
 from drkit.target.providers import naming
 from drkit.target.providers.base import DesiredResources, OldMachine, OldMachineStatus
 from drkit.target.providers.hetzner import cloud_volumes, load_balancer, servers
-from drkit.target.providers.hetzner.cloud_api import HetznerApi, find_by_name, id_of, is_created_by, labels_of
+from drkit.target.providers.hetzner.cloud_api import HetznerApi, find_by_name, hurried, id_of, is_created_by, labels_of
 from drkit.target.providers.hetzner.load_balancer import HetznerTarget, routes_to
 from drkit.target.providers.hetzner.original_states import OriginalPrimaryIp, OriginalServer, OriginalVolume
 
@@ -84,6 +88,19 @@ def _find_old_servers(api: HetznerApi, desired: DesiredResources) -> dict[OldMac
     return existing
 
 
+@contextmanager
+def _warning_on_failure(api: HetznerApi, consequence: str) -> Iterator[None]:
+    try:
+        with hurried():
+            yield
+    except ProviderFailed as error:
+        api.reporter.warn(f"{consequence}: {error.message}")
+
+
+def _optional_if_dead(api: HetznerApi, desired: DesiredResources, consequence: str) -> AbstractContextManager[None]:
+    return _warning_on_failure(api, consequence) if desired.old_is_dead else nullcontext()
+
+
 def fence(api: HetznerApi, desired: DesiredResources) -> None:
     """Remove the old Hetzner servers from the load balancers, power them off, and detach their volumes."""
     old_servers = _find_old_servers(api, desired).values()
@@ -95,10 +112,22 @@ def fence(api: HetznerApi, desired: DesiredResources) -> None:
             # A selector may lead to other nodes too. The health check keeps its traffic from a server that is off.
             is_shared = desired.keeps_other_nodes and target.kind == "label_selector"
             if not is_shared and any(routes_to(target, server) for server in old_servers):
-                load_balancer.remove_target(api, balancer, target)
+                with _optional_if_dead(api, desired, f"load balancer {balancer.name} keeps an old target"):
+                    load_balancer.remove_target(api, balancer, target)
 
-    servers.power_off(api, *old_servers)
+    if desired.old_is_dead:
+        for server in old_servers:
+            _power_off(api, desired, server)
+    else:
+        servers.power_off(api, *old_servers)
+
     detach_volumes(api, desired)
+
+
+def _power_off(api: HetznerApi, desired: DesiredResources, server: BoundServer) -> None:
+    consequence = f"the old Hetzner server {server.name} may start again with its host, so power it off when you can"
+    with _optional_if_dead(api, desired, consequence):
+        servers.power_off(api, server)
 
 
 def power_on(api: HetznerApi, desired: DesiredResources) -> None:
@@ -106,6 +135,18 @@ def power_on(api: HetznerApi, desired: DesiredResources) -> None:
     for server in _find_old_servers(api, desired).values():
         if server.status == "off":
             api.run_action(server.power_on)
+
+
+def restart(api: HetznerApi, desired: DesiredResources) -> list[str]:
+    """Power on or reset each old Hetzner server, and return the recorded names of those for which that has worked."""
+    restarted = []
+
+    for old, server in _find_old_servers(api, desired).items():
+        with _warning_on_failure(api, f"cannot restart the Hetzner server {server.name}"):
+            api.run_action(server.power_on if server.status == "off" else server.reset)
+            restarted.append(old.name)
+
+    return restarted
 
 
 def detach_volumes(api: HetznerApi, desired: DesiredResources) -> None:
@@ -132,7 +173,8 @@ def detach_volumes(api: HetznerApi, desired: DesiredResources) -> None:
             _log.info("detaching volume %s: the old Hetzner server %s is off", volume.name, server.name)
             original = OriginalVolume(server=id_of(server))
             volume.update(labels=naming.mark_changed(desired.restore_id, labels_of(volume), original))
-            api.run_action(volume.detach)
+            with _optional_if_dead(api, desired, f"the volume {volume.name} stays attached to {server.name}"):
+                api.run_action(volume.detach)
 
 
 def release_addresses(api: HetznerApi, desired: DesiredResources) -> None:
@@ -155,7 +197,8 @@ def release_addresses(api: HetznerApi, desired: DesiredResources) -> None:
             matched = [server for server in all_servers if routes_to(target, server)]
             if any(server.id in leaving_ids for server in matched):
                 load_balancer.record_original_state(api, balancer, desired.restore_id)
-                _remove_leaving_servers(api, balancer, target, matched, leaving_ids)
+                with _optional_if_dead(api, desired, f"load balancer {balancer.name} keeps an old target"):
+                    _remove_leaving_servers(api, balancer, target, matched, leaving_ids)
 
 
 def _remove_leaving_servers(
@@ -181,15 +224,21 @@ def _primary_ips_of_servers(api: HetznerApi, names: Collection[str]) -> list[Bou
     return [address for address in addresses if address.name in names and address.assignee_type == "server"]
 
 
-def free_name(api: HetznerApi, desired: DesiredResources, name: str) -> None:
-    """Rename the old Hetzner server that has this name. With ``--replace``, take its addresses first.
+def free_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
+    """Rename the old Hetzner server that has this name, and return the name that its replacement must take.
+
+    With ``--replace``, take the old server's addresses first.
 
     Raises:
         ProviderFailed: the server is not part of the old cluster.
     """
+    substitute = naming.substitute_name(name, desired.restore_id)
+    if desired.old_is_dead and find_by_name(api.client.servers, substitute) is not None:
+        return substitute  # an earlier call has decided
+
     server = find_by_name(api.client.servers, name)
     if server is None or is_created_by(server, desired.restore_id):
-        return
+        return name
     if conflict := _describe_conflict(server, desired):
         raise ProviderFailed(conflict, code="taken")
 
@@ -199,26 +248,38 @@ def free_name(api: HetznerApi, desired: DesiredResources, name: str) -> None:
     retired_name = naming.retired_name(name, desired.restore_id)
     api.reporter.note(f"renaming the old Hetzner server {name} to {retired_name}: its replacement takes the name")
     labels = naming.mark_changed(desired.restore_id, labels_of(server), OriginalServer(name=name))
-    server.update(name=retired_name, labels=labels)
+
+    consequence = (
+        f"the node {name} gets the Hetzner server {substitute}, because the old one keeps its name;"
+        f" when you can, delete the old one and run `hcloud server update {substitute} --name {name}`"
+    )
+    available_name = substitute
+    with _optional_if_dead(api, desired, consequence):
+        server.update(name=retired_name, labels=labels)
+        available_name = name
+
+    return available_name
 
 
 def _take_addresses(api: HetznerApi, desired: DesiredResources, server: BoundServer) -> None:
     replacement = desired.server(str(server.name))
 
     # The server is normally off already. With --old-is-dead, the step ``fence`` has not touched it.
-    servers.power_off(api, server)
+    _power_off(api, desired, server)
 
     for address in _primary_ips_of_servers(api, replacement.primary_addresses):
         if address.assignee_id == server.id:
             # Record the owner first, so that an interrupted run can still be reverted.
             original = OriginalPrimaryIp(assignee_id=id_of(server))
             address.update(labels=naming.mark_changed(desired.restore_id, labels_of(address), original))
-            api.run_action(address.unassign)
+            with _optional_if_dead(api, desired, f"{server.name} gets a new address in place of {address.ip}"):
+                api.run_action(address.unassign)
 
     for attachment in server.private_net or ():
         if attachment.ip == replacement.private_address:
             detach = partial(server.detach_from_network, attachment.network)
-            api.run_action(detach, ignore=["server_not_attached_to_network"])
+            with _optional_if_dead(api, desired, f"the old Hetzner server {server.name} keeps {attachment.ip}"):
+                api.run_action(detach, ignore=["server_not_attached_to_network"])
 
 
 def find_name_conflicts(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:

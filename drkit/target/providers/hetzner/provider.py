@@ -13,10 +13,11 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from drkit.cluster.kube import fields
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.common.progress import Reporter
 from drkit.target.providers import naming
 from drkit.target.providers.base import (
+    OLD_IS_DEAD_HINT,
     DesiredFloatingIp,
     DesiredLoadBalancer,
     DesiredResources,
@@ -115,11 +116,11 @@ class HetznerProvider:
 
     def ensure_machine(self, desired: DesiredResources, name: str) -> ProvisionedMachine:
         with parsing_responses():
-            old_servers.free_name(self._api, desired, name)
-            server = servers.ensure_machine(self._api, self._lookups, desired, name)
+            spec = replace(desired.server(name), name=old_servers.free_name(self._api, desired, name))
+            server = servers.ensure_machine(self._api, self._lookups, desired, spec)
 
-            self._awaiting_host_key[name] = server
-            return servers.describe_server(server, desired.server(name).node_name)
+            self._awaiting_host_key[spec.name] = server
+            return servers.describe_server(server, spec.node_name)
 
     def admit_new_servers(self, desired: DesiredResources) -> list[str]:
         """Give firewall rules the new servers' addresses, and return the names of the firewalls that have changed."""
@@ -185,14 +186,23 @@ class HetznerProvider:
             cloud_volumes.require_attachable(self._api, desired)
 
     def fence(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
-        with parsing_responses():
-            old_servers.fence(self._api, desired)
+        try:
+            with parsing_responses():
+                old_servers.fence(self._api, desired)
+        except ProviderFailed as error:
+            if not desired.old_is_dead:
+                error.hint = f"{error.hint}; {OLD_IS_DEAD_HINT}" if error.hint else OLD_IS_DEAD_HINT
+            raise
 
         return self.old_machine_statuses(desired)
 
     def power_on_old_machines(self, desired: DesiredResources) -> None:
         with parsing_responses():
             old_servers.power_on(self._api, desired)
+
+    def restart_old_machines(self, desired: DesiredResources) -> tuple[str, ...]:
+        with parsing_responses():
+            return tuple(old_servers.restart(self._api, desired))
 
     def prepare_load_balancers(self, desired: DesiredResources) -> tuple[str, ...]:
         """Provide the load balancers that must exist before k3s starts, and return the addresses of the API's."""

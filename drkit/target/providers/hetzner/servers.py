@@ -93,22 +93,26 @@ class _ServerOrder:
     cloud_config: dict[str, Any]
 
 
-def ensure_machine(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, name: str) -> BoundServer:
+def ensure_machine(
+    api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, spec: DesiredMachine
+) -> BoundServer:
     """Create or adopt a Hetzner server, and wait until it runs.
 
     Raises:
         ProviderFailed: the name is taken, all choices stay sold out, or the creation fails repeatedly.
     """
+    name = spec.name
+
     for attempt in range(1, _CREATE_ATTEMPTS + 1):
         existing = _adopt(api, desired, name)
 
         try:
             if existing is None:
-                _create(api, lookups, desired, desired.server(name))
+                _create(api, lookups, desired, spec)
             else:
                 api.wait_for_actions(existing.get_actions(status=["running"]))
 
-            _take_private_address(api, desired, desired.server(name))
+            _take_private_address(api, desired, spec)
             server = _wait_until_running(api, name)
         except ProviderFailed as error:
             # Only a failed creation is repeated. The next call of _adopt deletes what it has left behind.
@@ -118,7 +122,7 @@ def ensure_machine(api: HetznerApi, lookups: SharedLookups, desired: DesiredReso
 
             api.reporter.note(f"{name}: {error.message}; creating it again")
         else:
-            _set_reverse_names(api, server, desired.server(name))
+            _set_reverse_names(api, server, spec)
             return server
 
     raise AssertionError  # the loop returns or raises

@@ -19,6 +19,7 @@ from drkit.target.providers.hetzner.cloud_api import (
     find_by_name,
     is_created_by,
     kind_name,
+    labels_of,
     require_resource,
 )
 
@@ -180,3 +181,8 @@ def ensure_resource(
 def created_servers(api: HetznerApi, restore_id: str) -> list[BoundServer]:
     """Return the Hetzner servers that a restore created, in any state."""
     return api.client.servers.get_all(label_selector=f"{naming.CREATED_BY}=={restore_id}")
+
+
+def planned_name(server: BoundServer) -> str:
+    """Return the name by which ``DesiredResources`` know a new Hetzner server; see ``naming.substitute_name``."""
+    return naming.planned_name(str(server.name), labels_of(server))

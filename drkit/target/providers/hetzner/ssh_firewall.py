@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from drkit.target.providers.base import SSH_PORT, DesiredFirewall, DesiredMachine, DesiredResources
 from drkit.target.providers.hetzner.cloud_api import HetznerApi, find_by_name, require_resource
 from drkit.target.providers.hetzner.firewall_rules import ANYWHERE, allows_port, own_firewall_name
-from drkit.target.providers.hetzner.shared_resources import created_servers
+from drkit.target.providers.hetzner.shared_resources import created_servers, planned_name
 
 if TYPE_CHECKING:
     from hcloud.firewalls import FirewallRule
@@ -55,7 +55,7 @@ def reopen(api: HetznerApi, desired: DesiredResources) -> None:
 
     covered = {entry.server.id for entry in firewall.applied_to or () if entry.server}
     for server in created_servers(api, desired.restore_id):
-        if server.name in members and server.id not in covered:
+        if planned_name(server) in members and server.id not in covered:
             api.wait_for_actions(firewall.apply_to_resources([FirewallResource(type="server", server=server)]))
 
 
