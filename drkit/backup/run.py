@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pydantic import computed_field
 
 from drkit.backup.browse.inspect_points import PublicDescriptor, public_descriptor
+from drkit.backup.close_ssh_firewalls import close_open_firewalls
 from drkit.backup.create_point import BackupOutcome, ManualBackup, create_point
 from drkit.backup.enroll_nodes import enroll_new_nodes
 from drkit.backup.new_sources import announce_new_sources
@@ -107,6 +108,9 @@ def backup(site: Site, request: BackupRequest, reporter: Reporter) -> BackupRepo
     discovery = start_discovery(site.config, report_wait=reporter.note)
     if not request.scope and enroll_new_nodes(discovery, reporter):
         discovery = start_discovery(site.config)
+
+    if request.scope in {"", CLUSTER}:
+        close_open_firewalls(site.config, reporter)
 
     # This precedes the point, which a new machine could not open with an outdated configuration.
     keep_published(site, reporter=None)

@@ -12,6 +12,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 from typing import ClassVar
 
+from drkit.backup.close_ssh_firewalls import OpenFirewall, close_firewall
 from drkit.backup.recovery_key.addresses import account_of
 from drkit.cluster import lease
 from drkit.cluster.kube.connect import connect_cluster
@@ -327,6 +328,30 @@ class RehearsalServers(Change):
     def revert(self, removal: Removal) -> None:
         for target in {rehearsal.target for rehearsal in list_rehearsals(removal.site.config).rehearsals}:
             stop_rehearsals(removal.site, target, removal.reporter)
+
+
+@dataclass(frozen=True)
+class OpenSshPort(Change):
+    """A firewall that a restore has left open. It is not in ``list_changes``, because no setup adds it."""
+
+    place = "Hetzner"
+    stage = Stage.SERVERS
+    firewall: OpenFirewall
+
+    @property
+    def host(self) -> str:
+        return self.firewall.name
+
+    @property
+    def text(self) -> str:
+        return "a restore's firewall rule that admits SSH from anywhere"
+
+    @property
+    def by_hand(self) -> str:
+        return self.firewall.by_hand
+
+    def revert(self, removal: Removal) -> None:
+        close_firewall(removal.site.config, self.firewall, removal.reporter)
 
 
 @dataclass(frozen=True)

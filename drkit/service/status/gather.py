@@ -26,7 +26,7 @@ from drkit.service.status.coverage import read_gaps
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.facts import StatusFacts
-from drkit.service.status.leftovers import check_leftover_databases
+from drkit.service.status.leftovers import check_leftover_databases, check_open_firewalls
 from drkit.service.status.live_cluster import read_live_cluster
 from drkit.service.status.points import describe_points, read_catalog_views
 from drkit.service.status.rehearsals import read_rehearsal_facts
@@ -44,7 +44,7 @@ from drkit.vault.points.catalog import list_vaults
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.site import Site
 
-_BACKGROUND_READS = 4
+_BACKGROUND_READS = 5
 
 
 def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Iterable[Finding] = ()) -> StatusFacts:
@@ -85,6 +85,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         recovery = pool.submit(check_recovery, site, views.listed.points, unreachable)
         continuous = pool.submit(read_continuous_status, site, reporter)
         live_cluster = pool.submit(read_live_cluster, config)
+        open_firewalls = pool.submit(check_open_firewalls, config)
 
         targets = read_target_findings(site, views.restorable, listings, recorded, linked, reporter)
         vaults = tuple(read_vault_facts(name, config, listings, catalog, now, boxes) for name in site.vaults)
@@ -130,7 +131,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         health=live_cluster.result().health,
         running_restores=list_running_restores(cluster),
         live_cluster=live_cluster.result().findings,
-        leftovers=tuple(check_leftover_databases(cluster)),
+        leftovers=(*open_firewalls.result(), *check_leftover_databases(cluster)),
         # Whether it will stay that way.
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=None if config.is_remote_control else job_records.read_scheduler_facts(config),

@@ -1,15 +1,17 @@
-"""What undos have left on the user's systems, with its size. These are notes, which leave the verdict as it is."""
+"""What undos and restores have left on the user's systems. Data is a note with its size, and an open port is a risk."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from drkit.backup.close_ssh_firewalls import find_open_firewalls, find_write_token
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_items
 from drkit.cluster.workloads.claims import PREVIOUS_FILES_LABEL, VOLUMES
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_size, join_truncated
-from drkit.service.status.findings import note
+from drkit.config.model import Config
+from drkit.service.status.findings import note, risk
 from drkit.sources.postgres.leftover_record import KEPT_UNUSED, leftover_record
 
 _MAX_NAMES = 2
@@ -43,3 +45,13 @@ def check_previous_volumes(api: KubeApi) -> Iterator[Finding]:
     patch = """'{"spec": {"persistentVolumeReclaimPolicy": "Delete"}}'"""
     hint = f"kubectl patch pv {' '.join(map(fields.name, volumes))} -p {patch}  # deletes the files"
     yield note("leftovers/volumes", message, hint)
+
+
+def check_open_firewalls(config: Config) -> list[Finding]:
+    """Return a risk for each firewall with which a restore has left SSH open."""
+    findings = []
+    for firewall in find_open_firewalls(config):
+        hint = "drkit backup  # closes it" if find_write_token(config, firewall) else firewall.by_hand
+        findings.append(risk(f"leftovers/firewall/{firewall.name}", firewall.problem, hint))
+
+    return findings

@@ -12,6 +12,7 @@ from enum import StrEnum
 from functools import partial
 from pathlib import Path
 
+from drkit.backup.close_ssh_firewalls import find_open_firewalls
 from drkit.backup.recovery_key.key import RecoveryKey, read_record
 from drkit.backup.recovery_key.publish import read_published, require_known_settings
 from drkit.cluster.nodes.owner_keys import offering_owner_keys
@@ -22,7 +23,7 @@ from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.engine.listing import list_running_restores
-from drkit.setup.changes import Change, LocalFiles, Removal, Service, Stage, list_changes, setup_record
+from drkit.setup.changes import Change, LocalFiles, OpenSshPort, Removal, Service, Stage, list_changes, setup_record
 from drkit.setup.lock import lock_setup
 from drkit.setup.uninstall.clean_cluster import StillAtWork
 from drkit.setup.uninstall.local_files import delete_local_files, may_have_backups, require_working_key
@@ -103,6 +104,7 @@ def plan_uninstall(config_file: Path | None, reporter: Reporter) -> UninstallPla
 
     with offering_owner_keys():
         changes = list_changes(config, file, record, may_download=False)
+        changes += map(OpenSshPort, find_open_firewalls(config))
 
     if _was_taken_over(open_site(file)):
         reporter.note("another machine looks after these backups now, so only this machine is cleaned")

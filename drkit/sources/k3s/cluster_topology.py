@@ -50,6 +50,7 @@ from drkit.sources.k3s.published_ports import find_published_ports
 from drkit.sources.k3s.sealed_stores import find_sealed_stores
 from drkit.sources.volumes.storage_classes import definition_of
 from drkit.target.providers.hetzner import project
+from drkit.target.providers.hetzner.ssh_firewall import without_ssh_firewalls
 from drkit.target.traffic.model import recorded_traffic
 from drkit.target.traffic.routes import read_routes
 from drkit.target.traffic.survey import TrafficObjects, survey_traffic
@@ -124,7 +125,8 @@ class TopologySource:
             _log.info("recording no Hetzner resources: cluster.token is not set")
         else:
             names = {node["name"] for node in nodes} | {machine.name for machine in self.machines}
-            topology["hetzner"] = project.select_cluster_resources(resources, names, self._addresses(nodes, facts))
+            selected = project.select_cluster_resources(resources, names, self._addresses(nodes, facts))
+            topology["hetzner"] = selected | {"firewalls": without_ssh_firewalls(selected["firewalls"])}
 
         objects = self._inspect_workloads(topology)
         if self.config is not None:

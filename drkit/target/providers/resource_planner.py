@@ -45,7 +45,7 @@ from drkit.target.providers.base import (
 )
 from drkit.target.providers.hetzner import firewall_rules, old_servers, project
 from drkit.target.providers.hetzner.shared_resources import describe_network
-from drkit.target.providers.hetzner.ssh_firewall import with_ssh_firewall
+from drkit.target.providers.hetzner.ssh_firewall import with_ssh_firewall, without_ssh_firewalls
 from drkit.target.providers.plugins import default_balancer, find_plugin
 
 _log = logging.getLogger(__name__)
@@ -468,7 +468,7 @@ class _ResourcePlanner:
         location = self._target.location or project.server_location(old_server) or defaults.location
 
         inherited_labels = naming.without_drkit_labels(old_server.get("labels") or {})
-        old_public_addresses = project.resource_addresses({"public_net": old_server.get("public_net")})
+        old_public_addresses = project.public_addresses(old_server)
         facts = self._machine_facts.get(self._old_name(machine.name), {})
         users = {self._target.ssh.user or "", facts.get("host", {}).get("ssh_user", "")}
 
@@ -653,7 +653,10 @@ class _ResourcePlanner:
     # Helpers of all parts.
 
     def _recorded(self, collection: str) -> Sequence[Raw]:
-        return self._hetzner_resources.get(collection, ())
+        resources = self._hetzner_resources.get(collection, ())
+
+        # An earlier version of drkit has recorded its own firewalls for SSH among the user's.
+        return without_ssh_firewalls(resources) if collection == "firewalls" else resources
 
     def _machines_with_role(self, role: str) -> list[_Machine]:
         return [machine for machine in self._machines if machine.role == role]

@@ -121,7 +121,7 @@ def select_cluster_resources(
     selected = {
         "servers": servers,
         "networks": [network for network in project["networks"] if network["id"] in network_ids],
-        "firewalls": [firewall for firewall in project["firewalls"] if _applies_to_any(firewall, servers)],
+        "firewalls": [firewall for firewall in project["firewalls"] if applies_to_any(firewall, servers)],
         "load_balancers": [_with_degraded_ports(balancer, servers) for balancer in balancers],
         "floating_ips": floating_ips,
         "primary_ips": primary_ips,
@@ -139,7 +139,8 @@ def _routes_to_any(balancer: Mapping[str, Any], servers: Iterable[Mapping[str, A
     return any(target_matches(target, server) for target in balancer.get("targets", []) for server in servers)
 
 
-def _applies_to_any(firewall: Mapping[str, Any], servers: Iterable[Mapping[str, Any]]) -> bool:
+def applies_to_any(firewall: Mapping[str, Any], servers: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether one of the Hetzner servers is behind the firewall. All are API documents."""
     return any(target_matches(target, server) for target in firewall.get("applied_to", []) for server in servers)
 
 
@@ -212,6 +213,11 @@ def resource_addresses(resource: Any) -> set[str]:
     private = [fields.text(attachment, "ip") for attachment in fields.items(resource, "private_net")]
 
     return {address for address in (ipv4, ipv6, *private) if address}
+
+
+def public_addresses(server: Mapping[str, Any]) -> set[str]:
+    """Return only the public ones of ``resource_addresses``."""
+    return resource_addresses({"public_net": server.get("public_net")})
 
 
 def server_location(server: Any) -> str:

@@ -140,7 +140,8 @@ class HetznerProvider:
     def narrow_ssh_firewall(self, desired: DesiredResources, clients: Collection[str]) -> list[str]:
         """Close SSH as far as the inherited firewalls do. Return the ``clients`` that drkit's firewall still admits."""
         with parsing_responses():
-            return ssh_firewall.narrow(self._api, desired, clients)
+            name = ssh_firewall.firewall_name(desired.restore_id)
+            return ssh_firewall.narrow(self._api, name, clients, ssh_firewall.ssh_ports(desired))
 
     def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
         with parsing_responses():
