@@ -127,7 +127,7 @@ def test_log_is_read_without_the_rights_of_root(tmp_path: Path, monkeypatch: pyt
 
     is_root = os.geteuid() == 0
     crash_after(tmp_path / "db", WAL + ACCOUNTS.format(rows=1))
-    monkeypatch.setattr(sqlite_wal, "_apply", report)
+    monkeypatch.setattr(sqlite_wal, "write_committed_pages", report)
     assert copy_database(tmp_path / "db", tmp_path).read_bytes().startswith(b"%d 0 " % (os.geteuid() or 65534))
 
 

@@ -44,6 +44,7 @@ _IS_BUCKET = 0x01
 _META_PAGES = 2
 _META_CHECKSUM_BYTES = 8
 _PAGE_SIZES = frozenset(1 << bits for bits in range(9, 17))  # 512 bytes to 64 KiB
+_USUAL_PAGE_SIZE = 4096
 _MAX_PAGE_BYTES = 64 * 1024 * 1024
 """Includes overflow pages. etcd refuses requests above 1.5 MiB, and at least two keys share a page."""
 _MAX_DEPTH = 64
@@ -213,7 +214,7 @@ class BboltReader:
         self._fill_buffer(self._remaining)
         _magic, _version, page_size, *_ = _META.unpack_from(self._buffer, _PAGE.size)
         if page_size not in _PAGE_SIZES:
-            raise CorruptDatabase("invalid bbolt header")
+            page_size = _USUAL_PAGE_SIZE  # bbolt does without the first meta page if the second one is valid
 
         self._remaining = _META_PAGES * page_size - len(self._buffer)
         self._fill_buffer(_META_PAGES * page_size)

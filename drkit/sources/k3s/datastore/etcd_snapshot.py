@@ -85,6 +85,18 @@ def fingerprint_snapshot(source: DatabaseInput) -> EtcdFingerprint:
         raise VerificationFailed(f"the snapshot is damaged: {error}") from error
 
 
+def check_database(source: DatabaseInput) -> None:
+    """Raise ``bbolt.CorruptDatabase`` unless a member's own database file is intact. It has no checksum at its end."""
+    revisions = _Revisions()
+    reader = bbolt.BboltReader(source, revisions)
+
+    reader.run()
+
+    # etcd replaces a missing or empty file with a valid one, and only then fails.
+    if not _summarize(reader, revisions, digest="").bootstrap:
+        raise bbolt.CorruptDatabase("it has no data of k3s")
+
+
 class _HashingReader:
     def __init__(self, source: DatabaseInput) -> None:
         self._source = source

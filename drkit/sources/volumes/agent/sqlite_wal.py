@@ -48,7 +48,7 @@ def apply_wal(wal: int, database: int, controller: Controller) -> bool:
         status = 1
         try:
             _confine(wal, database)
-            _apply(wal, database)
+            write_committed_pages(wal, database)
             status = 0
         finally:
             os._exit(status)
@@ -83,7 +83,8 @@ def _confine(wal: int, database: int) -> None:
         os.setuid(_NOBODY)  # this also drops all capabilities
 
 
-def _apply(wal: int, database: int) -> None:
+def write_committed_pages(wal: int, database: int) -> None:
+    """Do the work of ``apply_wal`` in this process. Raise ``ValueError`` if the header of the log is invalid."""
     header = os.pread(wal, _HEADER.size, 0)
     _, version, page_bytes, *_ = _HEADER.unpack(header)
     if version != _VERSION or page_bytes not in _PAGE_SIZES:
