@@ -12,7 +12,7 @@ from tests.support import ROOT
 MAY_NAME_A_KIND = (
     *("sources/", "api/", "cli/", "setup/", "service/", "availability/", "backup/browse/"),
     *("restore/gitops/", "restore/rebuild/", "restore/refill/", "restore/undo/", "target/gate/"),
-    *("restore/move/", "restore/repair/"),
+    *("restore/move/", "restore/repair/", "restore/workloads/node_data.py"),
 )
 
 NAMED_BY_THE_USER = {
