@@ -25,6 +25,7 @@ from drkit.sources.kinds import discover_kind
 from drkit.sources.postgres.cnpg_databases import FailedSource
 from drkit.sources.postgres.kind import Databases
 from drkit.sources.postgres.leftover_databases import ServerLogin, Usage, list_logins
+from drkit.sources.postgres.leftover_marks import setup_ids
 from drkit.sources.postgres.leftover_record import KEPT_UNUSED, LeftoverDatabase, leftover_record
 from drkit.steps.request import RestoreRequest
 from drkit.vault.site import Site
@@ -81,7 +82,7 @@ def _find_databases(config: Config, known: list[LeftoverDatabase], now: datetime
     found: dict[tuple[str, str], _Found] = {}
     for login in list_logins(sources):
         try:
-            usage_by_name = login.list_leftovers()
+            usage_by_name = login.list_leftovers(setup_ids(config))
         except DrkitError as error:
             process.check_interrupt()
             _log.info("cannot list the leftover databases beside %s: %s", login.source.name, error.message)

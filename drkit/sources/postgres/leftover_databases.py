@@ -1,10 +1,12 @@
 """The databases that drkit leaves on a server: those that an undo has replaced, and abandoned staging databases.
 
 Backups leave them out. Each server is asked through the login of a database that is backed up there.
+A server may also have the leftovers of other setups, which ``leftover_marks`` tells apart.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -17,7 +19,10 @@ from drkit.sources.postgres.client.database_access import DatabaseServer, Networ
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource
 from drkit.sources.postgres.dsn_databases import DatabaseSource
+from drkit.sources.postgres.leftover_marks import marked_ids
 from drkit.sources.postgres.pod_databases import PodDatabaseSource
+from drkit.sources.postgres.restore.staging_database import staging_name
+from drkit.sources.postgres.restore.swap_database import is_kept_name
 from drkit.sources.postgres.restore.target_database import maintenance_session
 
 # Dropping a database would also drop its replication slots that are idle at the moment.
@@ -26,7 +31,8 @@ select d.datname,
        pg_catalog.pg_database_size(d.oid),
        s.tup_inserted + s.tup_updated + s.tup_deleted,
        exists (select from pg_catalog.pg_stat_activity a where a.datid = d.oid and a.usename is not null)
-       or exists (select from pg_catalog.pg_replication_slots r where r.datoid = d.oid)
+       or exists (select from pg_catalog.pg_replication_slots r where r.datoid = d.oid),
+       coalesce(pg_catalog.shobj_description(d.oid, 'pg_database'), '')
   from pg_catalog.pg_database d join pg_catalog.pg_stat_database s on s.datid = d.oid
  where d.datname ~ '^drkit_(before|unverified)_' and pg_catalog.pg_has_role(d.datdba, 'usage')
    and pg_catalog.has_database_privilege(d.oid, 'connect')
@@ -41,6 +47,8 @@ class Usage(NamedTuple):
     """The rows that were ever inserted, changed or deleted, by PostgreSQL's statistics."""
     is_in_use: bool
     """Whether it has a client or a replication slot."""
+    setup_ids: frozenset[str]
+    """Those of the setup that has left it. Empty if an earlier version of drkit or the user has."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +56,8 @@ class ServerLogin:
     """A PostgreSQL server, through one of its databases."""
 
     source: DatabaseSource | CnpgDatabaseSource | PodDatabaseSource
+    databases: tuple[str, ...] = ()
+    """The databases of the server that the setup backs up. A leftover without a mark must be named after one."""
 
     @property
     def server(self) -> str:
@@ -56,10 +66,16 @@ class ServerLogin:
             return repr(self.source.dsn.server_address)
         return self.source.name.rpartition("/")[0]
 
-    def list_leftovers(self) -> dict[str, Usage]:
-        """Return the leftovers that this login may drop, by name. Raises ``DrkitError``."""
+    def list_leftovers(self, setup_ids: frozenset[str]) -> dict[str, Usage]:
+        """Return the setup's leftovers that this login may drop, by name. Raises ``DrkitError``."""
+
+        def is_own(name: str, usage: Usage) -> bool:
+            if usage.setup_ids:
+                return not usage.setup_ids.isdisjoint(setup_ids)
+            return any(name == staging_name(database) or is_kept_name(name, database) for database in self.databases)
+
         with maintenance_session(self._connect()) as session:
-            return read_usage(session)
+            return {name: usage for name, usage in read_usage(session).items() if is_own(name, usage)}
 
     def source_for(self, database: str) -> Source:
         """Return the source that dumps another database of the server."""
@@ -90,18 +106,26 @@ class ServerLogin:
 
 
 def read_usage(session: SqlSession) -> dict[str, Usage]:
-    """Return what ``ServerLogin.list_leftovers`` does."""
+    """Return the leftovers of all setups that the session may drop, by name."""
     rows = session.execute(_LIST).fetchall()
-    return {str(name): Usage(int(size), int(writes), bool(is_in_use)) for name, size, writes, is_in_use in rows}
+    return {
+        str(name): Usage(int(size), int(writes), bool(is_in_use), marked_ids(str(comment)))
+        for name, size, writes, is_in_use, comment in rows
+    }
 
 
 def list_logins(sources: Iterable[Source]) -> list[ServerLogin]:
     """Return a login for each server of these sources. A server outside the cluster has one for each role."""
     logins: dict[tuple[str, str], ServerLogin] = {}
+    databases_by_server: dict[str, list[str]] = defaultdict(list)
+
     for source in sources:
         if isinstance(source, DatabaseSource | CnpgDatabaseSource | PodDatabaseSource):
             login = ServerLogin(source)
             role = source.dsn.parameters.get("user", "") if isinstance(source, DatabaseSource) else ""
             logins.setdefault((login.server, role), login)
 
-    return list(logins.values())
+            database = source.dsn.database if isinstance(source, DatabaseSource) else source.database
+            databases_by_server[login.server].append(database)
+
+    return [replace(login, databases=tuple(databases_by_server[login.server])) for login in logins.values()]

@@ -16,6 +16,7 @@ from drkit.common.values import Ref
 from drkit.sources.interfaces.source import UnavailableSource
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.leftover_databases import list_logins
+from drkit.sources.postgres.leftover_marks import setup_ids
 from drkit.sources.postgres.pod_databases import OnlyStandby, probe_server
 from drkit.sources.postgres.restore import pod_steps
 from drkit.sources.postgres.wal.enable import probe_archiving, set_slot_limit
@@ -105,7 +106,7 @@ def test_server_comes_back_after_its_image_has_initialized_it(
 
         # These are the steps of its expiry.
         (login,) = list_logins(discover(pod))
-        ((previous, usage),) = login.list_leftovers().items()
+        ((previous, usage),) = login.list_leftovers(setup_ids(runner.context.config)).items()
         saved = store_source(backup.vault, login.source_for(previous), archive="previous")
         assert DumpDetails.of(saved).row_counts == {"public.notes": 1}
         login.drop_unless_written(previous, usage.writes)

@@ -95,6 +95,32 @@ def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
     assert query(shop) == "oops"
 
 
+def test_setup_sees_only_its_own_leftovers(shop: Site, tmp_path: Path) -> None:
+    def leftovers(site: Site) -> set[str]:
+        site.run("backups", "prune")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("XDG_STATE_HOME", site.env()["XDG_STATE_HOME"])
+            return {database.name for database in leftover_record("shop").read()}
+
+    # The other setup has the same name, and backs up the same database.
+    (tmp_path / "other").mkdir()
+    other = Site(tmp_path / "other", shop.postgres, forked=True)
+    other.write({"shop": "shop"})
+    other.run("backup")
+
+    query(shop, "comment on database shop is 'of the owner'")
+    kept = re.findall(r"drkit_before_\w+", shop.run(*UNDO).out)[0]
+    comment = query(shop, "select shobj_description(oid, 'pg_database') from pg_database where datname ^@ 'drkit_'")
+    assert comment.startswith("of the owner\n")
+
+    # An earlier version has left these without a mark.
+    for name in ("drkit_before_1_shop", "drkit_before_1_old_shop", staging_name("wiki")):
+        query(shop, f"create database {name}")
+
+    assert leftovers(other) == {"drkit_before_1_shop"}
+    assert leftovers(shop) == {"drkit_before_1_shop", kept}
+
+
 def test_previous_database_is_listed_and_expires_once_it_is_unused_and_saved(
     shop: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,12 +139,12 @@ def test_previous_database_is_listed_and_expires_once_it_is_unused_and_saved(
     (listed,) = leftovers()
     assert re.search(rf"{kept} \([\d.]+ MB\)", listed)
 
-    query(shop, f"create database {staging_name('abandoned')}")
+    query(shop, f"create database {staging_name('shop')}")
     shop.run("backups", "prune")
-    assert staging_name("abandoned") in leftovers()[0]
+    assert staging_name("shop") in leftovers()[0]
 
     query(shop, "insert into note values ('in no backup'); select pg_stat_force_next_flush()", kept)
-    assert re.findall(r"dropped database (\w+)", prune_a_week_later()) == [staging_name("abandoned")]
+    assert re.findall(r"dropped database (\w+)", prune_a_week_later()) == [staging_name("shop")]
     with shop.connect(kept):
         assert "dropped" not in prune_a_week_later()
 

@@ -46,6 +46,7 @@ from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails, PodServer
 from drkit.sources.postgres.dsn_databases import read_dsn, remote_hosts
 from drkit.sources.postgres.leftover_databases import read_usage
+from drkit.sources.postgres.leftover_marks import setup_ids
 from drkit.sources.postgres.leftover_record import KEPT_UNUSED, LeftoverDatabase, leftover_record
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import live_clients, load_and_verify
@@ -191,7 +192,13 @@ class DatabaseStep(_ServerStep):
             swaps = "pg_cron" not in DumpDetails.of(call.source).versions.extensions
         destination = self.destination(call, self.database)
 
-        return TargetDatabase(destination, call.source, swaps=swaps, keeps_properties=bool(request.new_name))
+        return TargetDatabase(
+            destination,
+            call.source,
+            swaps=swaps,
+            keeps_properties=bool(request.new_name),
+            setup_ids=setup_ids(call.context.config),
+        )
 
 
 class CreatedDatabase(StepResult):

@@ -37,6 +37,7 @@ from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.leftover_marks import mark_leftover
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.default_privileges import DefaultPrivileges
 from drkit.sources.postgres.load.result import LoadResult, RefusedObject
@@ -175,6 +176,7 @@ def _create_staging(session: SqlSession, server: DatabaseServer, database: Targe
         _log.info("creating %s from template1: it has extensions that the user may not create", server.database)
         create = f"create database {quote_identifier(name)} template template1"
 
+    warnings = []
     try:
         session.execute(create + limit)
     except StatementFailed as error:
@@ -185,9 +187,10 @@ def _create_staging(session: SqlSession, server: DatabaseServer, database: Targe
         session.execute(
             f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}{limit}"
         )
-        return [f"{server.database} uses the server's default locale instead of the original one: {error}"]
+        warnings.append(f"{server.database} uses the server's default locale instead of the original one: {error}")
 
-    return []
+    mark_leftover(session, name, database.setup_ids)
+    return warnings
 
 
 def rename_database(database: TargetDatabase) -> None:

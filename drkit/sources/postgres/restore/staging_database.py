@@ -32,6 +32,7 @@ from drkit.cluster.sql.session import (
 )
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.sources.postgres.client.database_access import DatabaseServer
+from drkit.sources.postgres.leftover_marks import add_to_comment, read_comment
 from drkit.sources.postgres.source_settings import neutralize_session
 
 _VERIFIED_COMMENT = "drkit: verified"
@@ -203,7 +204,7 @@ def mark_verified(session: SqlSession, server: DatabaseServer) -> None:
     """Mark the staging database as verified, unless it has already been renamed."""
     staging = staging_name(server.database)
     if database_exists(session, staging):
-        session.execute(f"comment on database {quote_identifier(staging)} is {quote_literal(_VERIFIED_COMMENT)}")
+        add_to_comment(session, staging, _VERIFIED_COMMENT)
 
 
 def rename_staging(session: SqlSession, server: DatabaseServer) -> None:
@@ -233,10 +234,7 @@ def rename_staging(session: SqlSession, server: DatabaseServer) -> None:
 
 def require_verified(session: SqlSession, server: DatabaseServer, database: str) -> None:
     """Raise ``VerificationFailed`` unless a database has the mark of ``mark_verified``."""
-    query = "select pg_catalog.shobj_description(oid, 'pg_database') from pg_catalog.pg_database where datname = "
-    row = session.execute(query + quote_literal(database)).fetchone()
-
-    if row is None or row[0] != _VERIFIED_COMMENT:
+    if not read_comment(session, database).endswith(_VERIFIED_COMMENT):
         raise VerificationFailed(
             f"{server.display_name}: staging database {staging_name(server.database)} "
             "is not the one that was verified: "

@@ -20,6 +20,7 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.details import DatabaseProperties
+from drkit.sources.postgres.leftover_marks import mark_leftover
 from drkit.sources.postgres.restore.staging_database import (
     database_exists,
     has_own_staging,
@@ -66,6 +67,12 @@ def kept_name(database: str, restore_id: str) -> str:
     if len((prefix + database).encode()) <= MAX_NAME_BYTES:
         return prefix + database
     return prefix + hashlib.sha256(database.encode()).hexdigest()[:16]
+
+
+def is_kept_name(name: str, database: str) -> bool:
+    """Return whether any restore could have given this name to the database that it has replaced."""
+    restore_time, _, _ = name.removeprefix("drkit_before_").partition("_")
+    return name == kept_name(database, restore_time)
 
 
 def find_owner(server: DatabaseServer) -> str | None:
@@ -128,6 +135,7 @@ def _swap(session: SqlSession, second: SqlSession, server: DatabaseServer, datab
     session.execute("begin")  # after an error, the end of the session rolls it back
     if database_exists(session, server.database):
         _rename_live(session, second, server, kept)
+        mark_leftover(session, kept, database.setup_ids)
     publish_staging(session, server)
     _set_properties(session, server.database, properties)
     session.execute("commit")

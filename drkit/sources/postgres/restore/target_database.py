@@ -75,6 +75,8 @@ class TargetDatabase:
     """An undo replaces the existing database with a staging database. ``loads_in_place`` has the exceptions."""
     keeps_properties: bool = False
     """A swap keeps the owner, privileges and settings of the live database, instead of those in the backup."""
+    setup_ids: frozenset[str] = frozenset()
+    """The mark for the staging database and for the previous one; see ``leftover_marks``."""
 
     @cached_property
     def details(self) -> DumpDetails:
