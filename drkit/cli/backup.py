@@ -64,6 +64,7 @@ def backup(
     """Take a backup now."""
     from drkit.backup import run as backup_run
     from drkit.restore.engine.previous_runs import find_unadopted
+    from drkit.steps.leftovers import node_leftovers
     from drkit.vault.site import open_site
 
     describes_point = keep is not None or bool(note)
@@ -83,6 +84,11 @@ def backup(
                 f"the cluster has moved to {restored.plan.target}; to back it up there, run: drkit restore protect"
             )
         report = backup_run.backup(site, request, progress)
+
+        if node_leftovers(site.config.cluster.name).read():
+            from drkit.restore.repair.leftovers import save_replaced_nodes
+
+            save_replaced_nodes(site, progress)
 
     if as_json:
         show_json(report)

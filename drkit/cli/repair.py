@@ -9,11 +9,11 @@ from drkit.cli.common import is_verbose, print_lines, print_notice, reporter, re
 from drkit.common.errors import SourceFailed
 from drkit.common.findings import Severity
 from drkit.common.text_format import format_table, printable
-from drkit.restore.engine.open_backups import open_backups
 from drkit.restore.engine.report_output import format_adoption, format_report
-from drkit.restore.repair.run import RepairProposal, propose_repair
-from drkit.setup.adoption.finish_repair import RepairResult, repair_cluster
-from drkit.steps.repair import NodeCondition
+from drkit.restore.repair.proposal import RepairProposal
+from drkit.restore.repair.run import RepairResult, propose_repair, repair_cluster
+from drkit.setup.adoption.finish_repair import finish_repair
+from drkit.steps.repair import ExaminedNode, NodeCondition
 from drkit.steps.request import RestoreRequest
 from drkit.vault.site import Site
 
@@ -28,7 +28,7 @@ _CONDITIONS = {
 def show_proposal(site: Site, request: RestoreRequest, *, as_json: bool) -> None:
     """Print what a repair would do, with its steps."""
     with reporter() as progress:
-        proposal = propose_repair(open_backups(site, request, progress), request)
+        proposal = propose_repair(site, request, progress)
 
     if as_json:
         show_json(proposal)
@@ -54,7 +54,7 @@ def run_and_show_repair(site: Site, request: RestoreRequest, confirmation: str, 
             shown.enter_context(progress)
 
         shown.enter_context(progress)
-        result = repair_cluster(site, request, approve, progress)
+        result = finish_repair(site.file, repair_cluster(site, request, approve, progress), progress)
 
     if as_json:
         show_json(result)
@@ -66,23 +66,28 @@ def run_and_show_repair(site: Site, request: RestoreRequest, confirmation: str, 
 
 
 def _format_proposal(proposal: RepairProposal) -> Iterator[str]:
-    rows = [[printable(node.name), node.role, _CONDITIONS[node.condition]] for node in proposal.nodes]
-    yield from format_table(["NODE", "ROLE", "STATE"], rows)
-    yield ""
+    rows = [[printable(node.name), node.role, _describe_state(node)] for node in proposal.nodes]
+    if rows:
+        yield from format_table(["NODE", "ROLE", "STATE"], rows)
+        yield ""
 
-    if proposal.plan is None:
+    if not proposal.actions:
         yield "all nodes are ready, so there is nothing to repair"
         yield "to bring back an application or its data: drkit undo NAME"
         return
 
-    yield "the repair:"
-    yield from (f"  {printable(action)}" for action in proposal.actions)
+    blocks = {"the repair:": proposal.actions, "you lose:": proposal.losses, "outage:": proposal.outages}
+    for heading, lines in blocks.items():
+        if lines:
+            yield heading
+            yield from (f"  {printable(line)}" for line in lines)
 
-    if proposal.losses:
-        yield "you lose:"
-        yield from (f"  {printable(loss)}" for loss in proposal.losses)
     if proposal.cost:
         yield f"it costs {proposal.cost}"
+
+
+def _describe_state(node: ExaminedNode) -> str:
+    return "to be replaced" if node.is_lost and node.is_readable else _CONDITIONS[node.condition]
 
 
 def _format_result(result: RepairResult) -> Iterator[str]:

@@ -53,6 +53,7 @@ from drkit.cli.restore_options import (
     RecoveryKeyOption,
     ReplaceOption,
     ResumeOption,
+    RollBackDatastoreOption,
     SwitchOffOption,
     TakeOption,
     TargetOption,
@@ -93,6 +94,7 @@ def restore(
     to: TargetOption = "",
     node: NodeOption = None,
     without_replacement: WithoutReplacementOption = False,
+    roll_back_datastore: RollBackDatastoreOption = False,
     kubeconfig: KubeconfigOption = None,
     only: OnlyOption = None,
     path: PathOption = None,
@@ -161,10 +163,11 @@ def restore(
         no_save=no_save,
         nodes=tuple(node or ()),
         without_replacement=without_replacement,
+        roll_back_datastore=roll_back_datastore,
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
 
-    is_repair = kubeconfig is None and (not to or bool(node) or without_replacement)
+    is_repair = kubeconfig is None and (not to or bool(node) or without_replacement or roll_back_datastore)
     if is_repair:
         check_repair_options(request)
     else:
@@ -306,24 +309,25 @@ def extract(
 def teardown(
     to: TargetOption = "", confirm: ConfirmOption = "", config_file: ConfigOption = None, as_json: JsonOption = False
 ) -> None:
-    """Delete what the last restore to a target created.
+    """Take back the last repair, or delete what the last restore to a target created.
 
-    Machines that are in production are never deleted.
+    The machines of a rebuild are never deleted while they are in production.
     """
     from drkit.cli.restore_output import reporting
-    from drkit.restore.teardown import tear_down
+    from drkit.restore.teardown import find_revertible_repair, revert_repair, tear_down
     from drkit.setup.adoption.switch_config import revert_config
     from drkit.vault.site import open_site
 
     site = open_site(config_file)
-    to = to or only_target(site.config)
+    repair = find_revertible_repair(site.config, to)
+    to = repair.plan.target if repair else to or only_target(site.config)
 
     with reporting(site, confirm) as (ask, progress):
         # tear_down does not ask before it removes a rehearsal. Check --confirm now, so that a wrong name stops it too.
         if confirm:
             ask("")
 
-        result = tear_down(site, to, ask, progress)
+        result = revert_repair(site, repair, ask, progress) if repair else tear_down(site, to, ask, progress)
 
         # If the deleted cluster was adopted, drkit.yaml still names it, and has to be rewritten.
         if revert_config(site.file, result.restore):
@@ -337,4 +341,7 @@ def teardown(
         return
 
     print_lines(f"{resource.kind} {resource.name}: {resource.outcome}" for resource in result.resources)
-    print_line(f"restore {result.restore} to {to}: {'destroyed' if result.resources else 'nothing to remove'}")
+    if repair:
+        print_line(f"the repair {result.restore} is taken back")
+    else:
+        print_line(f"restore {result.restore} to {to}: {'destroyed' if result.resources else 'nothing to remove'}")

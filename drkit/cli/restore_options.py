@@ -109,6 +109,10 @@ NodeOption = Annotated[
 WithoutReplacementOption = Annotated[
     bool, typer.Option("--without-replacement", help="Order no machine: move the data of a lost node to the others.")
 ]
+RollBackDatastoreOption = Annotated[
+    bool,
+    typer.Option("--roll-back-datastore", help="Restore the datastore of the only k3s server, even if it is intact."),
+]
 OldIsDeadOption = Annotated[
     bool,
     typer.Option("--old-is-dead", help="Skip checking and fencing the old cluster. Use only if it is gone for good."),

@@ -49,12 +49,16 @@ def prune_vaults(
     was unused for a week, is backed up and then dropped.
     """
     from drkit.backup.prune.run import prune
+    from drkit.restore.repair.leftovers import expire_leftovers
     from drkit.restore.undo.expire_databases import expire_databases
     from drkit.vault.site import open_site
 
     with reporter() as progress:
         report = prune(open_site(config_file, pruning=True), SystemClock(), progress, plan=plan)
-        expire_databases(open_site(config_file), SystemClock(), progress, plan=plan)
+
+        site = open_site(config_file)
+        expire_databases(site, SystemClock(), progress, plan=plan)
+        expire_leftovers(site, SystemClock().now(), progress, plan=plan)
 
     if as_json:
         show_json(report)

@@ -32,7 +32,8 @@ from drkit.sources.selectors import expand_selector
 from drkit.steps.base import RestorePlan
 from drkit.steps.by_hand import check_done
 from drkit.steps.plan_findings import PlanCode
-from drkit.steps.policies import ExistingData
+from drkit.steps.policies import ExistingData, Operation
+from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import RestoreSummary
 from drkit.vault.site import Site
@@ -149,7 +150,8 @@ def find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSu
     """Return the restore to continue, and its plan with the options that were given for this attempt."""
     check_request(config, request, resuming=True)
 
-    summary = find_resumable(read_previous(config, request.target, strict=True))
+    directory = REPAIR_JOURNALS if request.operation is Operation.REPAIR else request.target
+    summary = find_resumable(read_previous(config, directory, strict=True))
     if summary is None:
         raise PreflightFailed(
             f"no restore to {request.target} was interrupted on this machine", "start one without --resume"

@@ -15,12 +15,17 @@ from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import Server
+from drkit.restore.cutover.delete_resources import DeletedResources, delete_resources
 from drkit.restore.cutover.fencing import Fence
-from drkit.restore.cutover.update_dns import UpdateDns, revert_records
-from drkit.restore.engine.previous_runs import find_destroyable, read_previous
+from drkit.restore.cutover.update_dns import UpdateDns
+from drkit.restore.engine.open_backups import open_backups
+from drkit.restore.engine.previous_runs import find_destroyable, read_previous, read_restore
 from drkit.restore.engine.request_checks import get_target
+from drkit.restore.engine.revert import check_revert, revert
 from drkit.sources.kinds import kind_of
 from drkit.steps.policies import Operation
+from drkit.steps.repair import REPAIR_JOURNALS
+from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
 from drkit.steps.target_lock import lock_target
@@ -80,6 +85,44 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     return DestroyedRestore(restore=restore_id, resources=resources)
 
 
+def find_revertible_repair(config: Config, target: str) -> RestoreSummary | None:
+    """Return the repair that a teardown means: the last one, unless a rebuild has followed it.
+
+    With a ``target``, only an unfinished repair counts. A script that removes a rehearsal must not revert another.
+    """
+    repair = next((run for run in read_previous(config, REPAIR_JOURNALS) if run.has_changes), None)
+    if repair is None:
+        return None
+
+    later = [run for run in read_previous(config) if run.restore_id > repair.restore_id]
+    is_superseded = any(run.plan.machines and not run.plan.request.temporary for run in later)
+    is_meant = not target or (target == repair.plan.target and not (repair.succeeded or repair.removed))
+
+    return repair if is_meant and not is_superseded else None
+
+
+def revert_repair(site: Site, repair: RestoreSummary, confirm: Confirm, reporter: Reporter) -> DestroyedRestore:
+    """Give the replaced nodes and the previous datastore their place back. Idempotent.
+
+    Raises:
+        PreflightFailed: that is not possible. Nothing was changed.
+    """
+    history = read_restore(repair.path)
+
+    if not repair.removed:
+        backups = open_backups(site, RestoreRequest(), reporter)
+        check_revert(backups, history)
+
+        confirm(
+            f"this takes back the repair {repair.restore_id}: every application may be interrupted, and has its state"
+            " from before the repair afterwards; the files from after the repair are saved first"
+        )
+        history = revert(backups, history)
+
+    resources = [resource for result in history.results_of(DeletedResources) for resource in result.resources]
+    return DestroyedRestore(restore=repair.restore_id, resources=tuple(resources))
+
+
 def _describe_deletion(summary: RestoreSummary) -> str:
     return (
         f"this deletes everything that restore {summary.restore_id} created on {summary.plan.target}, including"
@@ -136,9 +179,7 @@ def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tupl
     if summary:  # there is none if another machine started the restore
         record_status(summary, RunStatus.DESTROYED)
 
-    # DNS comes first: the provider gives the addresses of deleted machines to other customers.
-    changes = summary.old_records if summary and config.dns else ()
-    resources = (*revert_records(config, changes), *provider.destroy(restore_id))
+    resources = delete_resources(config, provider, restore_id, summary.old_records if summary else ())
     if summary:
         record_status(summary, RunStatus.REMOVED)
 

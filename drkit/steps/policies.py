@@ -54,6 +54,8 @@ class Policies:
     """The running cluster has just been built. It has no traffic yet, and its servers may never have started."""
     follows_git: bool = False
     """What Git and the installer have deployed stays as it is. The backup adds only the other objects."""
+    loads_data: bool = True
+    """The kinds of source add their steps. A repair leaves the data to an undo instead, once its nodes are back."""
     keeps_journal: bool = True
     """The run locks its target, can be resumed, and leaves a report."""
 
@@ -78,7 +80,9 @@ def decide_policies(operation: Operation, *, expires: bool) -> Policies:
                 gives_up_failures=True,
             )
         case Operation.RESTORE | Operation.REPAIR | Operation.MOVE:
-            return Policies(moves_live_cluster=operation is Operation.MOVE)
+            return Policies(
+                moves_live_cluster=operation is Operation.MOVE, loads_data=operation is not Operation.REPAIR
+            )
         case Operation.UNDO:
             return Policies(existing_data=ExistingData.SWAP, searches_for_deleted=True, creates_unused_roles=False)
         case Operation.REFILL:

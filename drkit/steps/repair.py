@@ -15,10 +15,12 @@ REPAIR_JOURNALS = "lost-nodes"
 
 
 class Damage(StrEnum):
-    """What is wrong with the cluster. Lost workers may come with any but the first."""
+    """What is wrong with the cluster. Lost workers may come with any but the first two."""
 
     STOPPED = auto()
     """k3s was stopped on machines that still run."""
+    SILENT = auto()
+    """Machines do not answer, and the provider can power them on or reset them."""
     NODES = auto()
     """Nodes are lost, and the API server works."""
     QUORUM = auto()
@@ -38,6 +40,17 @@ class NodeCondition(StrEnum):
     """It is not ready, and SSH does not answer or finds no k3s. Or the user has chosen it with ``--node``."""
 
 
+class NodeAccess(StrEnum):
+    """How far SSH gets at a node's address."""
+
+    NONE = auto()
+    REFUSED = auto()
+    """A machine runs there, and refuses the login."""
+    BLANK = auto()
+    """The machine was reinstalled, or k3s was removed from it."""
+    READABLE = auto()
+
+
 class ExaminedNode(Value):
     """A node of the live cluster."""
 
@@ -51,10 +64,15 @@ class ExaminedNode(Value):
     hostname: str = ""
     """The label by which local volumes name it."""
     uid: str = ""
+    access: NodeAccess = NodeAccess.NONE
 
     @property
     def is_lost(self) -> bool:
         return self.condition is NodeCondition.LOST
+
+    @property
+    def is_readable(self) -> bool:
+        return self.access is NodeAccess.READABLE
 
 
 class DataDirectory(Value):
@@ -73,6 +91,12 @@ class LostSource(Value):
     source: str
     selector: str
     location: DataLocation
+    point: str = ""
+    """Its newest backup; empty if it has none."""
+    volumes: tuple[str, ...] = ()
+    """The sources with its files. If the node still answers, these take its place."""
+    newer_databases: tuple[str, ...] = ()
+    """The databases of its application that have survived."""
 
 
 class LostData(Value):
@@ -86,6 +110,8 @@ class LostData(Value):
     clusters: tuple[Ref, ...] = ()
     """The CloudNativePG clusters that have no instance left."""
     without_backup: tuple[str, ...] = ()
+    files: tuple[LostSource, ...] = ()
+    """Each volume, whether it has a backup or not."""
 
 
 class Repair(Value):
@@ -96,6 +122,10 @@ class Repair(Value):
     data: LostData = LostData()
     stranded: tuple[str, ...] = ()
     """The workloads that select only lost nodes. Empty if the API server does not work."""
+    directories: tuple[DataDirectory, ...] = ()
+    """Where the nodes have volumes, as far as the API server and the backups know."""
+    working: tuple[str, ...] = ()
+    """The nodes that were ready. None is, unless the API server has worked."""
 
     @property
     def lost(self) -> list[ExaminedNode]:
@@ -106,17 +136,12 @@ class Repair(Value):
         return [node for node in self.nodes if not node.is_lost]
 
     @property
-    def workers(self) -> list[ExaminedNode]:
-        """The surviving agents."""
-        return [node for node in self.survivors if node.role == "agent"]
-
-    @property
     def server(self) -> ExaminedNode | None:
         """The k3s server that keeps its datastore, and that new nodes join. None if the datastore is restored."""
         servers = [node for node in self.survivors if node.role == "server"]
         ready_first = sorted(servers, key=lambda node: node.condition is not NodeCondition.READY)
 
-        return None if self.damage is Damage.DATASTORE else ready_first[0]
+        return None if self.damage is Damage.DATASTORE else next(iter(ready_first), None)
 
     @property
     def kept_server(self) -> ExaminedNode | None:
@@ -134,6 +159,20 @@ class Repair(Value):
     def has_api(self) -> bool:
         """Whether the API server works throughout the repair."""
         return self.damage is Damage.NODES
+
+    @property
+    def copies_datastore(self) -> bool:
+        """Whether the only k3s server is replaced while it works, so that it can hand its datastore on."""
+        working_servers = [node for node in self.lost if node.role == "server" and node.name in self.working]
+
+        return self.damage is Damage.DATASTORE and any(node.is_readable for node in working_servers)
+
+    @property
+    def copied_dumps(self) -> list[str]:
+        """The databases that are dumped once more, because CloudNativePG loses its last instances while they work."""
+        are_working = all(node.name in self.working for node in self.lost)
+
+        return [item.source for item in self.data.sources if item.location.cluster and are_working]
 
 
 def spare_command(address: str = "ADDRESS") -> str:

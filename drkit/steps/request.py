@@ -110,6 +110,8 @@ class RestoreRequest(Value):
     """The nodes that a repair treats as lost, whether they still work or not."""
     without_replacement: bool = False
     """A repair orders no machines, and moves the data of the lost nodes to the others."""
+    roll_back_datastore: bool = False
+    """A repair restores the datastore of the only k3s server, although that is not damaged."""
     new_nodes: tuple[str, ...] = ()
     """In the undo that ends a repair, the nodes that this repair has set up. They may read from the vault."""
     command: str = ""

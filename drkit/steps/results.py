@@ -128,6 +128,7 @@ class SavedEntry(Value):
 
     entry: Literal["saved"] = "saved"
     point: str
+    """Empty if there was nothing to save."""
     sources: tuple[str, ...]
     node: str = ""
     """The node that had the data, if the stake is one node."""

@@ -366,3 +366,15 @@ def patch_if_exists(api: KubeApi, path: str, content: Object, *, uid: str = "") 
         raise
 
     return True
+
+
+def force_deletion(path: str, obj: Object, description: str, *, kind: str = "") -> Iterator[Operation]:
+    """Yield the operations that delete an object whose finalizers would wait for a controller or a node that is gone.
+
+    The deletion comes first. Until then, a controller that watches the object gives its finalizer back at once.
+    """
+    uid = obj["metadata"].get("uid", "")
+    yield Operation("delete", path, description, uid=uid, kind=kind)
+
+    if obj["metadata"].get("finalizers"):
+        yield Operation("patch", path, description, {"metadata": {"finalizers": None}}, uid, kind=kind)

@@ -25,6 +25,7 @@ from drkit.restore.engine.report_output import prepare_report_page, save_report
 from drkit.restore.engine.waiting_pods import report_waiting_pods
 from drkit.restore.workloads.save_sources import carry_over
 from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan
+from drkit.steps.by_hand import check_done
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import (
     AttemptEntry,
@@ -120,6 +121,8 @@ class Attempt:
             protection: with this, an undo stops the writers and saves the live data. It is entered after the preflight.
         """
         plan = plan.after(self._recoveries)  # those steps are done, but the report has to list them
+        check_done(plan, self._earlier.steps)
+
         for warning in (*plan.warnings, *plan.risks):
             self._backups.reporter.warn(warning)
         for step in plan.manual_steps:
@@ -165,7 +168,7 @@ class Attempt:
             self._stay_with_earlier_vaults(context)
 
         for saved in context.saves:
-            if saved.is_carried_over:
+            if saved.point and saved.is_carried_over:
                 carry_over(context, self._backups.descriptor(self._backups.catalog.find(saved.point)))
         return context
 

@@ -17,6 +17,9 @@ def plan_before_sources(draft: PlanDraft) -> None:
 
 def plan_after_sources(draft: PlanDraft) -> None:
     """Add the steps that keep pods and controllers from working against those of the kinds."""
+    if not draft.policies.loads_data:
+        return
+
     if draft.mode.is_rebuild:
         plan_for_rebuild(draft)
     else:

@@ -6,9 +6,13 @@ They come from the restore's ``history``, the contents of its journal.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from drkit.cluster import host_keys
+from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.errors import NodeUnreachable
 from drkit.config.model import Config
 from drkit.config.sections import SshConfig
 from drkit.restore.engine.request_checks import get_target
@@ -60,3 +64,30 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     host_keys.write_known_hosts(file, keys, port, others=other_files)
 
     return ssh.model_copy(update={"known_hosts": file})
+
+
+def install_key_on_spares(config: Config, history: RestoreHistory, ssh: SshConfig) -> None:
+    """Give drkit's key to machines that the owner has set up. The first backup reports those that are down."""
+    target = config.targets.get(history.plan.target)
+    if target and target.creates_machines:
+        return
+
+    for created in CreatedMachine.all_of(history).values():
+        node = connect_node(created.server.name, created.server.address, ssh)
+        if isinstance(node, SshNode):
+            with suppress(NodeUnreachable):
+                node.install_key()
+
+
+def as_setting(value: object, file: Path) -> object:
+    """Return a path as text, relative to ``drkit.yaml`` if it is below that directory. Leave other values alone."""
+    if not isinstance(value, Path):
+        return value
+    if value.is_relative_to(file.parent):
+        return str(value.relative_to(file.parent))
+    return str(value)
+
+
+def adoption_directory(file: Path, restore_id: str) -> Path:
+    """Return the directory for the host keys and the kubeconfig that a restore adds to a configuration."""
+    return file.parent / "restored" / f"{file.stem}-{restore_id}"

@@ -109,7 +109,7 @@ def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
     With any such step, the plan is provisional: it is made again once the recovery has run.
     """
     steps = [step for kind in continuous_kinds() for step in kind.recovery_steps(config, plan.request)]
-    if not steps:
+    if not (steps and plan.policies.loads_data):
         return plan
 
     # A loss that another point could avoid has its source as its subject; see ``_judge_choice``.
@@ -174,13 +174,12 @@ def _plan_steps(
         selected={choice.source.name for choice in selection.requested} & available.keys(),
         unavailable=listed - available.keys(),
     )
-    if draft.mode.is_rebuild:
-        cluster_source = available[rebuilding_kinds()[draft.mode]]
+    if draft.mode.is_rebuild or survey.refill or survey.repair:
         draft.topology = backups.topology(sources)
-        draft.cluster_backup = backups.descriptor(cluster_source.point)
 
+    if draft.mode.is_rebuild:
+        draft.cluster_backup = backups.descriptor(available[rebuilding_kinds()[draft.mode]].point)
     if survey.refill:
-        draft.topology = backups.topology(sources)
         draft.cluster_backup = backups.descriptor(available[rebuilding_kinds()[RestoreMode.MANIFESTS]].point)
         draft.warn(*survey.refill.warnings)
 

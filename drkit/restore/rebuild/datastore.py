@@ -95,24 +95,41 @@ rm -f -- "$1"/db/state.db "$1"/db/state.db-* "$1"/*.drkit-?????? "$1"/db/*.drkit
 mkdir -p "$1/db" && chmod 700 "$1" "$1/db"
 """
 
-# k3s refuses a second reset while the flag of an earlier one exists.
-# $1: the directory of the datastore, $2: the restore's id.
-_BEFORE_RESET_SCRIPT = """
-systemctl stop k3s && mkdir -p /etc/drkit && rm -f -- "$1/reset-flag" || exit 1
-copy="$1/etcd-before-$2"
-[ -e "$copy" ] || { rm -rf -- "$copy.new" && cp -a -- "$1/etcd" "$copy.new" && mv -- "$copy.new" "$copy"; }
+# The datastore is moved, because a full disk may be what has damaged it. The snapshots of k3s stay in their place.
+# k3s is disabled, because it would start a new cluster after a reboot. No directory is used twice: a later one gets a
+# number. $1: the server directory of k3s, $2: the directory for the previous state, which the script prints.
+_SET_ASIDE_SCRIPT = """
+systemctl disable --quiet --now k3s || exit 1
+[ ! -e "$2" ] || [ -e "$1/db/etcd" ] || [ -e "$1/db/state.db" ] || exit 0
+
+aside=$2 number=1
+while [ -e "$aside" ]; do
+    number=$((number + 1))
+    aside=$2.$number
+done
+mkdir -m 700 "$aside" || exit 1
+
+for path in "$1/tls" "$1/cred" "$1/token" "$1/manifests" /etc/rancher/k3s; do
+    [ ! -e "$path" ] || cp -a -- "$path" "$aside/" || exit 1
+done
+for path in "$1"/db/etcd "$1"/db/state.db*; do
+    [ ! -e "$path" ] || mv -- "$path" "$aside/" || exit 1
+done
+sync
+echo "$aside"
 """
 
-# The datastore is moved, because a full disk may be what has damaged it. The snapshots of k3s stay in their place.
-# $1: the server directory of k3s, $2: the directory for the previous state.
-_SET_ASIDE_SCRIPT = """
-systemctl stop k3s && mkdir -p -m 700 "$2" || exit 1
-for path in "$1"/db/etcd "$1"/db/state.db*; do
-    [ ! -e "$path" ] || mv -- "$path" "$2/" || exit 1
+# k3s refuses a reset while the flag of an earlier one exists.
+# $1: the server directory of k3s, which has no datastore; $2: a directory with a previous state.
+_COPY_BACK_SCRIPT = f"""
+rm -f -- "$1/db/reset-flag" {DONE_STAMP}
+for path in "$2"/etcd "$2"/state.db*; do
+    [ ! -e "$path" ] || cp -a -- "$path" "$1/db/" || exit 1
 done
-for path in "$1/tls" "$1/cred" "$1/token" "$1/manifests" /etc/rancher/k3s; do
-    [ ! -e "$path" ] || cp -a -- "$path" "$2/" || exit 1
+for name in tls cred token manifests; do
+    [ ! -e "$2/$name" ] || {{ rm -rf -- "${{1:?}}/$name" && cp -a -- "$2/$name" "$1/"; }} || exit 1
 done
+[ ! -e "$2/k3s" ] || {{ rm -rf /etc/rancher/k3s && cp -a -- "$2/k3s" /etc/rancher/; }} || exit 1
 sync
 """
 
@@ -196,24 +213,35 @@ def reset_membership(node: Node, settings: K3sSettings, restore_id: str, *, toke
 
     Source: docs.k3s.io/cli/etcd-snapshot, "Restoring Snapshots". Without a path, a reset restores nothing.
     """
-    stamp = f"{restore_id} own data\n".encode()
-
-    if not _is_restored(node, stamp):
-        install_k3s.run_script(
-            node, _BEFORE_RESET_SCRIPT, settings.database_directory, restore_id, deadline=_RESET_SECONDS
-        )
-        _reset_etcd(node, settings, stamp, token, snapshot="")
+    if not has_restored_datastore(node, restore_id):
+        _reset_etcd(node, settings, f"{restore_id} own data\n".encode(), token, snapshot="")
 
     install_k3s.run_script(node, _RESET_CLEANUP_SCRIPT, temporary_config_path(settings, "reset"))
 
 
-def set_datastore_aside(node: Node, settings: K3sSettings, restore_id: str) -> str:
-    """Stop k3s on a live server, keep its state and configuration, and claim it. Return the directory that has them."""
-    directory = f"{settings.server_directory}-before-{restore_id}"
-    install_k3s.run_script(node, _SET_ASIDE_SCRIPT, settings.server_directory, directory, deadline=_RESET_SECONDS)
-    install_k3s.replace_marker(node, restore_id)
+def has_restored_datastore(node: Node, restore_id: str) -> bool:
+    """Return whether this restore has completely restored or reset a k3s server's datastore."""
+    return (node.read(DONE_STAMP) or b"").startswith(f"{restore_id} ".encode())
 
-    return directory
+
+def previous_datastore(settings: K3sSettings, restore_id: str) -> str:
+    """Return the directory that gets the datastore which a k3s server had before a restore."""
+    return f"{settings.server_directory}-before-{restore_id}"
+
+
+def set_datastore_aside(node: Node, settings: K3sSettings, restore_id: str) -> str:
+    """Disable k3s, move its datastore away, and return the new directory, which also has a copy of its configuration.
+
+    The result is empty if that was done before, and there is no datastore again.
+    """
+    arguments = (settings.server_directory, previous_datastore(settings, restore_id))
+
+    return install_k3s.run_script(node, _SET_ASIDE_SCRIPT, *arguments, deadline=_RESET_SECONDS).strip()
+
+
+def copy_datastore_back(node: Node, settings: K3sSettings, directory: str) -> None:
+    """Give a k3s server a copy of a state that was set aside. Set its present one aside first."""
+    install_k3s.run_script(node, _COPY_BACK_SCRIPT, settings.server_directory, directory, deadline=_RESET_SECONDS)
 
 
 def _is_restored(node: Node, stamp: bytes) -> bool:

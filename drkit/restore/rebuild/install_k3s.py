@@ -214,6 +214,12 @@ def replace_marker(node: Node, restore_id: str) -> None:
     write_private_files(node, {MARKER_PATH: _Marker(restore=restore_id).model_dump_json()})
 
 
+def remove_marker(node: Node, restore_id: str) -> None:
+    """Let a later restore claim a machine on which this one has not started k3s."""
+    if parse_marker(node.read(MARKER_PATH) or b"") == restore_id:
+        run_script(node, 'rm -f -- "$1"', MARKER_PATH)
+
+
 def require_unclaimed(node: Node, restore_id: str) -> None:
     """Raise ``TargetNotEmpty`` if ``write_marker`` would reject the machine, without changing anything."""
     result = _run_marker_script(node, _READ_MARKER_SCRIPT, restore_id)

@@ -23,7 +23,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object, Operation, Resource
+from drkit.cluster.kube.api import Object, Operation, Resource, force_deletion
 from drkit.cluster.kube.resources import (
     ATTACHMENTS,
     CLAIMS,
@@ -70,7 +70,6 @@ CLEANUP_KINDS = (
 
 _NODE_PASSWORD_SUFFIX = ".node-password.k3s"  # noqa: S105 - not a secret
 _SELECTED_NODE = "volume.kubernetes.io/selected-node"
-_NO_FINALIZERS: Object = {"metadata": {"finalizers": None}}
 
 
 @dataclass(frozen=True)
@@ -378,12 +377,7 @@ def _patch(kind: Resource, obj: Object, patch: Object | None) -> Iterator[Operat
 
 
 def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
-    """Delete an object and its finalizers, which would wait for stopped controllers or an old node."""
-    if obj["metadata"].get("finalizers"):
-        yield from _patch(kind, obj, _NO_FINALIZERS)
-
-    uid = obj["metadata"].get("uid", "")
-    yield Operation("delete", path_of(kind, obj), describe_object(kind, obj), uid=uid, kind=kind.kind)
+    return force_deletion(path_of(kind, obj), obj, describe_object(kind, obj), kind=kind.kind)
 
 
 def _delete_stale(kind: Resource, candidates: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:

@@ -31,11 +31,12 @@ from drkit.common.errors import (
     SourceFailed,
     UsageError,
 )
+from drkit.common.waiting import poll
 from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig
 from drkit.restore.cutover.old_cluster import recorded_nodes
 from drkit.restore.rebuild.install_k3s import UNITS
-from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair, spare_command
+from drkit.steps.repair import Damage, ExaminedNode, NodeAccess, NodeCondition, Repair, spare_command
 from drkit.target.admin_api import ApiMachine, open_api_access
 from drkit.target.fenced_nodes import read_fenced_nodes
 from drkit.target.machines import connect_examined
@@ -43,7 +44,10 @@ from drkit.target.providers.base import SSH_PORT
 
 _log = logging.getLogger(__name__)
 
+BOOT_SECONDS = 180.0
+"""How long a machine that was powered on may take until its node is ready."""
 _SSH_SECONDS = 30.0
+_EMBEDDED = {DatastoreType.EMBEDDED_ETCD, DatastoreType.SQLITE}
 
 # $1: the unit of k3s. A machine without the node's password was reinstalled. k3s-uninstall.sh leaves only that file.
 _STATE_SCRIPT = """
@@ -54,7 +58,6 @@ then systemctl show --property=ActiveState --value "$1"
 else echo blank
 fi
 """
-_CONDITIONS = {"blank": NodeCondition.LOST, "inactive": NodeCondition.STOPPED}
 
 
 class ClusterIsLost(PreflightFailed):
@@ -104,6 +107,12 @@ def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack)
     return ClusterState(nodes=tuple(known.values()), api=None, api_error=api_error)
 
 
+def has_working_api(config: Config, topology: ClusterTopology) -> bool:
+    """Return whether a k3s server answers for this cluster. See ``examine_cluster`` for errors."""
+    with ExitStack() as stack:
+        return examine_cluster(config, topology, stack).api is not None
+
+
 def _answers_to_kubeconfig(cluster: ClusterConfig) -> bool:
     try:
         api = connect_cluster(cluster, FAIL_FAST_LIMITS)
@@ -129,27 +138,51 @@ def _log_in(cluster: ClusterConfig, members: Sequence[NodeView]) -> list[Examine
             hostname=member.labels.get(HOSTNAME_LABEL, member.name),
             uid=member.uid,
         )
-        return node.replace(condition=ask_systemd(cluster, node))
+        return look_at(cluster, node)
 
     with process.thread_pool(max(len(members), 1), "examine") as pool:
         return list(pool.map(examine, members))
 
 
-def ask_systemd(cluster: ClusterConfig, node: ExaminedNode) -> NodeCondition:
-    """Return what a node itself says of k3s. One that refuses the login is not lost: it runs."""
+def look_at(cluster: ClusterConfig, node: ExaminedNode) -> ExaminedNode:
+    """Return a node with what it says itself of k3s now. One that refuses the login is not lost: it runs."""
+    silent = node.replace(condition=NodeCondition.LOST, access=NodeAccess.NONE)
+
     port = cluster.ssh.port or SSH_PORT
     is_probed = not cluster.ssh.jump and not inventory.is_local_address(node.address)
     if is_probed and not inventory.is_port_open(node.address, port):
-        return NodeCondition.LOST
+        return silent
 
     try:
         with connect_examined(cluster, node) as connection:
             result = connection.run(["sh", "-c", _STATE_SCRIPT, "sh", UNITS[node.role]], deadline=_SSH_SECONDS)
     except (NodeUnreachable, process.DeadlineExceeded) as error:
         _log.info("cannot log in to %s: %s", node.name, error)
-        return NodeCondition.RUNNING if is_probed else NodeCondition.LOST
+        return node.replace(condition=NodeCondition.RUNNING, access=NodeAccess.REFUSED) if is_probed else silent
 
-    return _CONDITIONS.get(result.stdout.decode(errors="replace").strip(), NodeCondition.RUNNING)
+    state = result.stdout.decode(errors="replace").strip()
+    if state == "blank":
+        return silent.replace(access=NodeAccess.BLANK)
+
+    condition = NodeCondition.STOPPED if state == "inactive" else NodeCondition.RUNNING
+    return node.replace(condition=condition, access=NodeAccess.READABLE)
+
+
+def await_nodes(config: Config, topology: ClusterTopology, booting: Collection[str] = ()) -> list[str]:
+    """Wait until each node on which k3s runs is ready, and the ``booting`` ones answer. Return those that do not."""
+
+    def examine() -> tuple[ExaminedNode, ...]:
+        with ExitStack() as stack:
+            return examine_cluster(config, topology, stack).nodes
+
+    def find_silent(nodes: Iterable[ExaminedNode]) -> list[str]:
+        return [node.name for node in nodes if node.name in booting and node.is_lost]
+
+    def has_settled(nodes: tuple[ExaminedNode, ...]) -> bool:
+        return not find_silent(nodes) and all(node.condition is not NodeCondition.RUNNING for node in nodes)
+
+    nodes = poll(examine, until=has_settled, seconds=BOOT_SECONDS, interval=2)
+    return find_silent(nodes)
 
 
 def _connect_api(cluster: ClusterConfig, server: ExaminedNode, stack: ExitStack) -> KubeApi:
@@ -197,11 +230,14 @@ def find_stranded(api: KubeApi, lost: Sequence[ExaminedNode]) -> tuple[str, ...]
     return tuple(sorted(stranded))
 
 
-def diagnose(state: ClusterState, chosen: Collection[str], datastore: DatastoreType | None) -> Repair | None:
-    """Return the smallest repair, or None if all nodes are ready.
+def diagnose(
+    state: ClusterState, chosen: Collection[str], datastore: DatastoreType | None, *, rolls_back: bool = False
+) -> Repair | None:
+    """Return the smallest repair, or None if all nodes are ready. This only chooses what is proposed.
 
     Args:
         chosen: the nodes that the user wants replaced.
+        rolls_back: the user wants the datastore from the backup.
 
     Raises:
         ClusterIsLost: no node is left.
@@ -214,11 +250,19 @@ def diagnose(state: ClusterState, chosen: Collection[str], datastore: DatastoreT
 
     _refuse_shared_machine(state.nodes)
 
+    server_count = sum(node.role == "server" for node in state.nodes)
+    if rolls_back and (server_count > 1 or datastore not in _EMBEDDED):
+        raise UsageError(
+            "--roll-back-datastore needs a cluster with one k3s server, which has its datastore itself",
+            "to bring back objects: drkit undo NAME",
+        )
+
     nodes = tuple(node.replace(condition=NodeCondition.LOST) if node.name in chosen else node for node in state.nodes)
     if state.api and chosen:  # the other nodes are left alone, whatever their state
         nodes = tuple(node for node in nodes if node.name in chosen or not node.is_lost)
 
-    damage = _find_damage(nodes, datastore, has_api=state.api is not None, is_chosen=bool(chosen))
+    has_api = state.api is not None and not rolls_back
+    damage = _find_damage(nodes, datastore, has_api=has_api, is_chosen=bool(chosen) or rolls_back)
     if damage is None:
         return None
 
@@ -227,7 +271,8 @@ def diagnose(state: ClusterState, chosen: Collection[str], datastore: DatastoreT
     if keeps_server or damage is Damage.STOPPED:
         nodes = tuple(node for node in nodes if not node.is_lost)
 
-    return Repair(damage=damage, nodes=nodes)
+    working = tuple(node.name for node in state.nodes if node.condition is NodeCondition.READY)
+    return Repair(damage=damage, nodes=nodes, working=working)
 
 
 def _refuse_shared_machine(nodes: Sequence[ExaminedNode]) -> None:
@@ -264,7 +309,7 @@ def _find_damage(
         return Damage.STOPPED
 
     has_embedded_etcd = datastore is DatastoreType.EMBEDDED_ETCD
-    has_only_datastore = len(servers) == 1 and (has_embedded_etcd or datastore is DatastoreType.SQLITE)
+    has_only_datastore = len(servers) == 1 and datastore in _EMBEDDED
     if not surviving_servers or (has_only_datastore and not has_api):
         return Damage.DATASTORE
 
@@ -282,7 +327,7 @@ def _find_damage(
     raise PreflightFailed(
         f"k3s runs on {', '.join(node.name for node in surviving_servers)}, but the cluster has no working datastore",
         "find the reason with journalctl -u k3s on those nodes\n"
-        "to give up each k3s server whose data is damaged: drkit backup; drkit restore --node NAME\n"
+        "to give up each k3s server whose data is damaged: drkit restore --node NAME\n"
         "to give up all nodes: drkit restore --to new-cluster --switch-off",
     )
 
@@ -294,5 +339,5 @@ def _refuse_unready(nodes: Iterable[ExaminedNode]) -> None:
                 f"{node.name} is not ready, but a machine runs at its address, and may still have its data",
                 f"find the reason with journalctl -u {UNITS[node.role]} on it\n"
                 f"if that machine was reinstalled: {spare_command(node.address)}; drkit restore --node {node.name}\n"
-                f"to replace it all the same: drkit backup; drkit restore --node {node.name}",
+                f"to replace it, and copy its files: drkit restore --node {node.name}",
             )

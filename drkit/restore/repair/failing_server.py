@@ -1,7 +1,8 @@
 """Find out whether the datastore is at fault if a k3s server has no API.
 
 Many faults keep k3s from running, such as an expired certificate or another token. An older datastore loses changes,
-and fixes none of them. So drkit replaces a datastore only if k3s reports damage, or if the user accepts the loss.
+and fixes none of them. So drkit replaces a datastore only if it has read that and found damage, or if the user
+asks for it with ``--roll-back-datastore``.
 """
 
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_output
 from drkit.common.errors import DrkitError, OtherCluster, PreflightFailed, SourceFailed
 from drkit.common.text_format import shorten
 from drkit.config.sections import ClusterConfig
+from drkit.sources.k3s.datastore.damage import find_damage
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.disk import measure_free_bytes, require_disk
 from drkit.steps.repair import ExaminedNode
@@ -21,23 +23,15 @@ _MIN_FREE_BYTES = 64 * 1024**2
 """The size of one file of etcd's write-ahead log, which it allocates in advance."""
 _MAX_LINE_CHARACTERS = 300
 
-_FATAL_ERRORS = ("level=fatal", "^Error: ", "^panic: ")
-_DAMAGE_ERRORS = (
-    "database disk image is malformed",  # SQLite
-    "file is not a database",
-    "invalid database",  # bbolt
-    "file size too small",
-    "failed to get all reachable pages",
-    "wal(pb)?: crc mismatch",  # etcd
-    "failed to recover v3 backend",
-)
-
-# systemd starts k3s again every five seconds, so an error that still matters is recent.
-_FIND_IN_LOG = 'journalctl --unit k3s --since=-2min --no-pager --output=cat | grep -E -e "$1" | tail -n 1'
+# systemd starts k3s again every five seconds, so an error that still matters is recent. It is only shown to the user.
+_LAST_ERROR_SCRIPT = """
+journalctl --unit k3s --since=-2min --no-pager --output=cat |
+    grep -E -e 'level=fatal|^Error: |^panic: |Shutdown request received' | tail -n 1
+"""
 
 
 def require_replaceable_datastore(
-    cluster: ClusterConfig, server: ExaminedNode, api_error: DrkitError | None, *, allow_data_loss: bool
+    cluster: ClusterConfig, server: ExaminedNode, api_error: DrkitError | None, *, rolls_back: bool
 ) -> None:
     """Raise ``PreflightFailed`` unless an older datastore may help the only k3s server.
 
@@ -45,33 +39,36 @@ def require_replaceable_datastore(
         api_error: why drkit could not use its API.
     """
     with _examining(cluster, server) as node:
-        _require_usable_disk(node, read_k3s_settings(node).data_directory)
+        settings = read_k3s_settings(node)
+        _require_usable_disk(node, settings.data_directory)
         _require_same_address(node, server)
 
-        if allow_data_loss or _find_in_log(node, _DAMAGE_ERRORS):
+        if rolls_back or find_damage(node, settings):
             return
-        last_error = _find_in_log(node, _FATAL_ERRORS)
+
+        line = read_output(node, ["sh", "-c", _LAST_ERROR_SCRIPT]).decode(errors="replace")
+        last_error = shorten(line.strip(), _MAX_LINE_CHARACTERS)
 
     if isinstance(api_error, OtherCluster):
         raise PreflightFailed(
             f"k3s on {server.name} now runs another cluster; nothing was changed",
             "if you have reinstalled it, get the data back into that cluster: drkit restore --kubeconfig FILE\n"
-            "if only its datastore was deleted, set the new one aside: drkit restore --allow-data-loss",
+            "if only its datastore was deleted, set the new one aside: drkit restore --roll-back-datastore",
         )
 
     reason = last_error or (api_error.message if api_error else "its API server does not answer")
     raise PreflightFailed(
-        f"k3s on {server.name} does not work, but does not report a damaged datastore; nothing was changed: {reason}",
+        f"k3s on {server.name} does not work, but its datastore is intact; nothing was changed: {reason}",
         "read journalctl -u k3s there, fix the cause, and restart k3s, which also renews its certificates\n"
         f"to get its configuration and its token from the backup: drkit extract server-files/{server.name}\n"
-        "to restore the datastore all the same, and lose its newer changes: drkit restore --allow-data-loss",
+        "to restore the datastore all the same, and lose its newer changes: drkit restore --roll-back-datastore",
     )
 
 
 def require_undamaged_datastore(cluster: ClusterConfig, server: ExaminedNode) -> None:
-    """Raise ``PreflightFailed`` if the member from which etcd would be reset reports damage."""
+    """Raise ``PreflightFailed`` if the member from which etcd would be reset is damaged."""
     with _examining(cluster, server) as node:
-        damage = _find_in_log(node, _DAMAGE_ERRORS)
+        damage = find_damage(node, read_k3s_settings(node))
 
     if damage:
         raise PreflightFailed(
@@ -90,14 +87,8 @@ def _examining(cluster: ClusterConfig, server: ExaminedNode) -> Iterator[Node]:
             f"the datastore of {server.name} may be intact, so nothing was changed: {error.message}",
             "fix that on the machine, restart k3s, and run this command again\n"
             f"to get its configuration from the backup: drkit extract server-files/{server.name}\n"
-            f"to give up that machine and its newer data: drkit restore --node {server.name}",
+            f"to replace that machine, and copy its volumes: drkit restore --node {server.name}",
         ) from error
-
-
-def _find_in_log(node: Node, patterns: tuple[str, ...]) -> str:
-    """Return the last recent line of k3s that matches a pattern, or an empty string."""
-    line = read_output(node, ["sh", "-c", _FIND_IN_LOG, "sh", "|".join(patterns)])
-    return shorten(line.decode(errors="replace").strip(), _MAX_LINE_CHARACTERS)
 
 
 def _require_usable_disk(node: Node, data_directory: str) -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.postgres import CLUSTER_LABEL
-from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, affinity_hostnames, claim_key
+from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, affinity_hostnames, claim_key, local_path
 from drkit.common.values import Ref
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.dump_parts import parts_of_dump
@@ -15,8 +15,8 @@ from drkit.sources.postgres.restore.database_plan import is_empty_maintenance
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.surviving_steps import claim_to_renew
 from drkit.steps.plan_contents import DataLocation
-from drkit.steps.repair import ExaminedNode, LostData, LostSource
-from drkit.vault.points.applications import is_among
+from drkit.steps.repair import DataDirectory, ExaminedNode, LostData, LostSource
+from drkit.vault.points.applications import Application, is_among
 from drkit.vault.points.descriptor import SourceEntry
 
 
@@ -28,7 +28,24 @@ class StorageObjects:
     volumes: Sequence[Object]
 
 
-def find_lost_data(storage: StorageObjects, sources: Iterable[SourceEntry], lost: Sequence[ExaminedNode]) -> LostData:
+def pinned_directories(storage: StorageObjects, nodes: Iterable[ExaminedNode]) -> Iterator[DataDirectory]:
+    """Yield the directory of each claim whose volume is on one of the nodes."""
+    names = {node.hostname: node.name for node in nodes}
+    volumes = {fields.name(volume): volume for volume in storage.volumes if local_path(volume)}
+
+    for claim in storage.claims:
+        volume = volumes.get(fields.text(claim, "spec", "volumeName"))
+        for hostname in affinity_hostnames(volume["spec"]) if volume else ():
+            if volume and hostname in names:
+                yield DataDirectory(node=names[hostname], claim=claim_key(claim), path=local_path(volume))
+
+
+def find_lost_data(
+    storage: StorageObjects,
+    sources: Iterable[SourceEntry],
+    lost: Sequence[ExaminedNode],
+    directories: Iterable[DataDirectory] = (),
+) -> LostData:
     """Return the lost data, given the newest backup of each source. A network volume outlives its node."""
     hostnames = {node.hostname for node in lost}
     lost_volumes = {
@@ -45,8 +62,13 @@ def find_lost_data(storage: StorageObjects, sources: Iterable[SourceEntry], lost
     clusters = sorted(set(instances.values()) - with_instance_left)
     claims = {ref: claim for ref, claim in lost_claims.items() if ref not in instances}
 
+    names = {node.name for node in lost}
+    host_paths = {
+        found.claim: found.path for found in directories if found.node in names and _is_host_path(found.claim)
+    }
+
     by_name = {source.name: source for source in sources}
-    lost_sources = tuple(_find_sources(by_name, claims, clusters, {node.name for node in lost}))
+    lost_sources = tuple(_find_sources(by_name, claims, clusters, names))
     restored = {ref for item in lost_sources for ref in (*item.location.claims, item.location.cluster)}
 
     return LostData(
@@ -55,7 +77,29 @@ def find_lost_data(storage: StorageObjects, sources: Iterable[SourceEntry], lost
         instance_claims=tuple(ref for ref, cluster in instances.items() if cluster not in clusters),
         clusters=tuple(clusters),
         without_backup=tuple(str(ref) for ref in (*claims, *clusters) if ref not in restored),
+        files=tuple(_files_of(ref, host_paths.get(ref, "")) for ref in (*claims, *host_paths)),
     )
+
+
+def _is_host_path(volume: Ref) -> bool:
+    return volume.name.startswith(HOST_PATH_PREFIX)
+
+
+def _files_of(volume: Ref, host_path: str) -> LostSource:
+    name = f"volumes/{volume}"
+    location = DataLocation(claims=(volume,), host_path=host_path)
+
+    return LostSource(source=name, selector=name, location=location, volumes=(name,))
+
+
+def newer_databases(item: LostSource, lost: Collection[str], applications: Iterable[Application]) -> tuple[str, ...]:
+    """Return the databases that have survived, of the application whose files a source is."""
+    if item.source not in item.volumes:
+        return ()
+
+    own = [data for app in applications if app.name == item.location.namespace for data in app.all_data]
+    databases = [data for data in own if data.parts and not any(is_among(name, data.parts) for name in lost)]
+    return tuple(dict.fromkeys(database.source for database in databases))
 
 
 def _cluster_of(claim: Object) -> Ref | None:
@@ -76,14 +120,16 @@ def _find_sources(
 ) -> Iterator[LostSource]:
     volumes = {name: VolumeDetails.of(source) for name, source in sources.items() if source.kind == "volumes"}
     lost_volumes = {name: volume for name, volume in volumes.items() if _is_lost(name, volume, claims, nodes)}
-    lost_dumps = [part for volume in lost_volumes.values() for dump in volume.dumps for part in parts_of_dump(dump)]
 
     dumps = []
     for dump in filter(None, map(_locate_dump, sources.values())):
-        location = dump.location
-        has_lost_claim = any(claim in claims for claim in location.claims)
-        if has_lost_claim or location.cluster in clusters or is_among(dump.source, lost_dumps):
-            dumps.append(dump)
+        files = [f"volumes/{claim}" for claim in dump.location.claims if claim in claims]
+        for name, volume in lost_volumes.items():
+            if any(is_among(dump.source, parts_of_dump(server)) for server in volume.dumps):
+                files.append(name)
+
+        if files or dump.location.cluster in clusters:
+            dumps.append(dump.replace(volumes=tuple(dict.fromkeys(files))))
     yield from dumps
 
     for name, volume in lost_volumes.items():
@@ -92,14 +138,13 @@ def _find_sources(
             continue
 
         ref = Ref.parse(name.removeprefix("volumes/"))
-        host_path = volume.path if ref.name.startswith(HOST_PATH_PREFIX) else ""
-        yield LostSource(source=name, selector=name, location=DataLocation(claims=(ref,), host_path=host_path))
+        yield _files_of(ref, volume.path if _is_host_path(ref) else "")
 
 
 def _is_lost(source: str, volume: VolumeDetails, claims: Collection[Ref], nodes: Collection[str]) -> bool:
     ref = Ref.parse(source.removeprefix("volumes/"))
 
-    return volume.node in nodes if ref.name.startswith(HOST_PATH_PREFIX) else ref in claims
+    return volume.node in nodes if _is_host_path(ref) else ref in claims
 
 
 def _locate_dump(source: SourceEntry) -> LostSource | None:
@@ -125,3 +170,8 @@ def _locate_dump(source: SourceEntry) -> LostSource | None:
         return LostSource(source=source.name, selector=f"database/{cluster}/", location=DataLocation(cluster=cluster))
 
     return None
+
+
+def describe_orphaned_rows(item: LostSource) -> str:
+    """Return what it means that a volume goes back to its backup, while databases of its application do not."""
+    return f"the rows of {', '.join(item.newer_databases)} since backup {item.point} miss their files in {item.source}"

@@ -1,64 +1,76 @@
-"""Keep a restored datastore from harming the workers' data, which is newer than it.
+"""Keep a restored datastore from harming the data on the surviving nodes, which is newer than it.
 
 The datastore has the cluster as it was at the backup. Since then, an application may have been upgraded and have
-migrated its data, a database may have a new primary, and claims may have been created. The workers still know all
-that. So they are asked, and the restored objects are corrected while only the API server runs.
+migrated its data, a database may have a new primary, and claims may have been created. The nodes still know all that.
+So each one is asked, whatever its role, and the restored objects are corrected while only the API server runs.
+
+The pods keep serving meanwhile. Those that must not go on are ended only when their kubelet can replace them at once.
 """
 
 import json
-import logging
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from operator import attrgetter
 from pathlib import PurePosixPath
 from typing import Final
 
-from drkit.backup.create_point import create_point
 from drkit.cluster.k3s import DATA_DIRECTORY
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
 from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, PODS
-from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.views.postgres import CLUSTER_LABEL, ROLE_LABEL
 from drkit.cluster.workloads.claims import VOLUMES, local_path
 from drkit.cluster.workloads.cluster_pods import WORKLOAD_KINDS
-from drkit.common.clock import SystemClock
-from drkit.common.errors import BackupFailed, PreflightFailed, RestoreFailed
+from drkit.common import process
+from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.values import Ref, Value
 from drkit.restore.rebuild import cluster_api, install_k3s
-from drkit.restore.rebuild.install_k3s import UNITS
 from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.rebuild.node_steps import StartApi
-from drkit.restore.repair.node_steps import delete_pods, repair_of
-from drkit.sources.volumes.claim_access import VolumeDirectory
-from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.source import OpenedVolume
+from drkit.restore.repair.living_nodes import delete_pods, living_node, repair_of
+from drkit.restore.repair.stakes import SURVIVING_DATA
+from drkit.restore.workloads.node_data import LOCAL_PATH, end_containers, find_directories, list_pods, stop_primaries
 from drkit.sources.volumes.steps import claim_path
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
-from drkit.steps.repair import ExaminedNode
+from drkit.steps.repair import DataDirectory, ExaminedNode
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.machines import TargetMachines
-from drkit.vault.site import Site
 
-_log = logging.getLogger(__name__)
-
-_COMMAND_SECONDS: Final = 120.0
-_END_SECONDS: Final = 600.0
 _BINDINGS: Final = [f"/apis/rbac.authorization.k8s.io/v1/{kind}" for kind in ("rolebindings", "clusterrolebindings")]
+_POD_SPEC: Final = ("spec", "template", "spec")
 _POD_SUFFIXES: Final = {
     "StatefulSet": r"-\d+",
     "Deployment": r"-[a-z0-9]{1,10}-[a-z0-9]{5}",
     "DaemonSet": r"-[a-z0-9]{5}",
+    "CronJob": r"-\d+-[a-z0-9]{5}",
 }
 """What the controller of each kind appends to its name for a pod."""
-_LOCAL_PATH: Final = re.compile(r"(?P<volume>pvc-[0-9a-f-]{36})_(?P<namespace>[a-z0-9-]+)_(?P<claim>[a-z0-9.-]+)")
-"""How the local-path provisioner names a directory."""
 
-# The arguments are directories. Prints those that they contain.
-_LIST_SCRIPT: Final = 'for parent; do [ ! -d "$parent" ] || find "$parent" -mindepth 1 -maxdepth 1 -type d; done'
+# containerd runs only inside k3s, which cannot start on a damaged datastore. It is then started alone for a moment.
+# Older versions of k3s pass its paths as options, and newer ones write them into the configuration.
+_LIST_CONTAINERS_SCRIPT: Final = f"""
+list() {{ k3s crictl ps --all --output json; }}
+list 2>/dev/null && exit
+
+config={DATA_DIRECTORY}/agent/etc/containerd/config.toml
+grep -q '^root *=' "$config" || set -- --root {DATA_DIRECTORY}/agent/containerd \\
+    --state /run/k3s/containerd --address /run/k3s/containerd/containerd.sock
+PATH={DATA_DIRECTORY}/data/current/bin:$PATH containerd --config "$config" "$@" >/dev/null 2>&1 &
+trap 'kill $!' EXIT
+
+for second in $(seq 10); do
+    list 2>/dev/null && exit
+    sleep 1
+done
+list
+"""
+
+# Prints the names of the PersistentVolumes that a CSI driver has mounted for a pod.
+_CSI_VOLUMES_SCRIPT: Final = """
+find /var/lib/kubelet/pods -mindepth 4 -maxdepth 4 -path '*/kubernetes.io~csi/*' -printf '%f\\n' 2>/dev/null || true
+"""
 
 # Prints the timeline of a data directory that is no standby. $1: a local path, $2: the PersistentVolume's name.
 _PRIMARY_SCRIPT: Final = """
@@ -69,99 +81,9 @@ for volume in "$1" /var/lib/kubelet/pods/*/volumes/kubernetes.io~csi/"$2"/mount;
 done
 """
 
-# Prints the processes of the pods with the given UIDs, which have a cgroup each. systemd writes "-" as "_".
-_PROCESSES_FUNCTION: Final = """
-processes() {
-    for uid; do
-        find /sys/fs/cgroup -name cgroup.procs \\( -path "*pod$uid*" -o -path "*pod$(echo "$uid" | tr - _)*" \\) \\
-            -exec cat {} + 2>/dev/null
-    done
-}
-"""
-
-# Gives each PostgreSQL primary in these pods a fast shutdown. It sends all its WAL to the standbys before it exits.
-_STOP_PRIMARIES_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
-for pid in $(processes "$@"); do
-    data=/proc/$pid/cwd
-    [ -f "$data/postmaster.pid" ] && ! [ -e "$data/standby.signal" ] || continue
-    pid_in_pod=$(awk '$1 == "NSpid:" {{ print $NF }}' "/proc/$pid/status")
-    [ "$(head -n 1 "$data/postmaster.pid")" = "$pid_in_pod" ] || continue
-
-    kill -INT "$pid"
-    for second in $(seq 60); do
-        [ -f "$data/postmaster.pid" ] || break
-        sleep 1
-    done
-done
-"""
-
-_END_PODS_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
-processes "$@" | xargs -r kill -TERM 2>/dev/null
-for second in $(seq 60); do
-    [ "$(processes "$@")" ] || exit 0
-    [ "$second" -lt 30 ] || processes "$@" | xargs -r kill -KILL 2>/dev/null
-    sleep 1
-done
-echo 'some pods do not stop' >&2
-exit 1
-"""
-
-
-@contextmanager
-def saving_workers(site: Site, context: RestoreContext) -> Iterator[None]:
-    """Store the workers' local volumes in a point of their own, over SSH, before the datastore is replaced.
-
-    Raises:
-        PreflightFailed: one could not be saved.
-    """
-    is_due = KeepNewerState().id not in context.started and not context.request.no_save
-    sources = list(_local_volumes(context)) if is_due else []
-
-    if sources:
-        hint = "to go on without saving: drkit restore --no-save"
-        try:
-            outcome = create_point(site, sources, SystemClock(), context.reporter, before_undo=True)
-        except BackupFailed as error:
-            raise PreflightFailed(f"cannot save the workers' data: {error.message}", hint) from error
-
-        if failed := sorted({entry.name for entry in outcome.descriptor.sources if not entry.stored}):
-            raise PreflightFailed(f"cannot save {', '.join(failed)}, so nothing was changed", hint)
-        context.reporter.note(f"the files on the workers are saved in backup {outcome.descriptor.id}")
-
-    yield
-
-
-def _local_volumes(context: RestoreContext) -> Iterator[OpenedVolume]:
-    machines = context.shared(TargetMachines)
-
-    for worker in repair_of(context).workers:
-        node = machines.existing_node(worker)
-        for claim, path in _find_directories(context, worker).items():
-            yield OpenedVolume.of(claim, VolumeDirectory(node=node, path=path), context.config.default_data_vaults)
-
-
-def _find_directories(context: RestoreContext, worker: ExaminedNode) -> dict[Ref, str]:
-    """Return the directory of each volume that a worker has now: those of the backup, and all of local-path."""
-    backed_up = {
-        volume.path: Ref.parse(name.removeprefix("volumes/"))
-        for name, source in context.sources.items()
-        if source.kind == "volumes" and (volume := VolumeDetails.of(source)).node == worker.name
-    }
-    parents = {f"{DATA_DIRECTORY}/storage", *(str(PurePosixPath(path).parent) for path in backed_up)}
-
-    node = context.shared(TargetMachines).existing_node(worker)
-    directories = {}
-    for path in sorted(install_k3s.run_script(node, _LIST_SCRIPT, *sorted(parents)).splitlines()):
-        if path in backed_up:
-            directories[backed_up[path]] = path
-        elif match := _LOCAL_PATH.fullmatch(PurePosixPath(path).name):
-            directories.setdefault(Ref(match["namespace"], match["claim"]), path)
-
-    return directories
-
 
 class StartedContainer(Value):
-    """A container on a worker. ``created`` is in nanoseconds since 1970."""
+    """A container on a node. ``created`` is in nanoseconds since 1970."""
 
     namespace: str
     pod: str
@@ -171,7 +93,7 @@ class StartedContainer(Value):
 
 
 class WorkerContainers(StepResult):
-    """What the workers have run, as their container runtime lists it."""
+    """What the surviving nodes have run, as their container runtime lists it."""
 
     unmasked = ("containers",)
 
@@ -179,25 +101,27 @@ class WorkerContainers(StepResult):
 
 
 class ListContainers(Step):
-    """Precedes ``StopAgents``, which also stops the container runtime."""
+    """Comes before the first change, because without its result an older image could start on newer data."""
 
     action = "list-containers"
-    title = "ask the workers which pods and images they run"
+    title = "ask the surviving nodes which pods and images they run"
     category = StepCategory.CLUSTER
+    stakes = (SURVIVING_DATA,)
 
     def run(self, call: StepCall) -> WorkerContainers:
         containers: list[StartedContainer] = []
 
-        for worker in repair_of(call.context).workers:
-            node = call.context.shared(TargetMachines).existing_node(worker)
+        for node in repair_of(call.context).survivors:
             try:
-                listing = json.loads(install_k3s.run_script(node, "k3s crictl ps --all --output json"))
-                containers += [_parse_container(item) for item in fields.items(listing, "containers")]
+                listing = json.loads(install_k3s.run_script(living_node(call, node), _LIST_CONTAINERS_SCRIPT))
             except (RestoreFailed, ValueError) as error:
-                call.warn(
-                    f"cannot list the containers of {worker.name}, so an application that was upgraded since the backup"
-                    f" starts in its older version: {error}"
-                )
+                raise PreflightFailed(
+                    f"cannot list the containers of {node.name}, so an application that was upgraded since the backup"
+                    f" would start in its older version: {error}",
+                    "if none was upgraded, skip this step",
+                ) from error
+
+            containers += [_parse_container(item) for item in fields.items(listing, "containers")]
 
         return WorkerContainers(containers=tuple(containers))
 
@@ -221,19 +145,21 @@ class StopAgents(Step):
     action = "stop-agents"
     title = "stop k3s on the workers; their pods keep running"
     category = StepCategory.CLUSTER
+    stakes = (SURVIVING_DATA,)
 
     def run(self, call: StepCall) -> None:
-        for worker in repair_of(call.context).workers:
-            node = call.context.shared(TargetMachines).existing_node(worker)
-            install_k3s.run_script(node, 'systemctl stop "$1"', UNITS["agent"], deadline=_COMMAND_SECONDS)
+        for node in repair_of(call.context).survivors:
+            if node.role == "agent":
+                install_k3s.stop_k3s(living_node(call, node), node.role)
 
 
 class KeepNewerState(Step):
-    """Corrects the restored objects by what the workers have."""
+    """Corrects the restored objects by what the surviving nodes have."""
 
     action = "keep-newer-state"
     title = "keep the images, database primaries and volumes that are newer than the backup"
     category = StepCategory.CLUSTER
+    stakes = (SURVIVING_DATA,)
 
     def run(self, call: StepCall) -> None:
         context = call.context
@@ -241,8 +167,7 @@ class KeepNewerState(Step):
             StartApi(machine=context.plan.machines[0]).run(call)
 
         api = admin_api(call)
-        backup_time = context.sources[DATASTORE].ended
-        assert backup_time is not None  # noqa: S101 - a full descriptor has it
+        backup_time = _backup_time(context)
         cluster_api.require_restored_datastore(api, backup_time)
 
         containers = [item for result in context.results_of(WorkerContainers) for item in result.containers]
@@ -251,7 +176,16 @@ class KeepNewerState(Step):
         _keep_images(call, api, newer)
         _keep_volumes(call, api)
         _keep_primaries(call, api)
-        _end_outdated_pods(call, api)
+
+        # The kubelet of a k3s server starts in the next step.
+        if kept := repair_of(context).kept_server:
+            end_unknown_pods(call, [kept])
+
+
+def _backup_time(context: RestoreContext) -> datetime:
+    ended = context.sources[DATASTORE].ended
+    assert ended is not None  # noqa: S101 - a full descriptor has it
+    return ended
 
 
 def _keep_images(call: StepCall, api: KubeApi, containers: Sequence[StartedContainer]) -> None:
@@ -263,17 +197,22 @@ def _keep_images(call: StepCall, api: KubeApi, containers: Sequence[StartedConta
             started = [item for item in containers if item.namespace == namespace and pod_name.fullmatch(item.pod)]
 
             images = {item.name: item.image for item in sorted(started, key=attrgetter("created")) if item.image}
-            pod_spec = with_images(workload["spec"]["template"]["spec"], images)
+            keys = ("spec", "jobTemplate", *_POD_SPEC) if kind == "CronJob" else _POD_SPEC
+            pod_spec = with_images(fields.mapping(workload, *keys), images)
             if pod_spec is None:
                 continue
 
             # The pods go first: an interrupted attempt finds no difference once the workload is patched.
             _remove_old_pods(api, workload, pod_name)
-            api.patch(WORKLOAD_KINDS[kind].object_path(namespace, name), {"spec": {"template": {"spec": pod_spec}}})
+            api.patch(WORKLOAD_KINDS[kind].object_path(namespace, name), _nested(keys, pod_spec))
             call.warn(
                 f"{kind} {namespace}/{name} keeps its newer image {', '.join(sorted(set(images.values())))};"
                 " apply its current manifest again, because its other settings are those of the backup"
             )
+
+
+def _nested(keys: Sequence[str], value: Object) -> Object:
+    return {keys[0]: _nested(keys[1:], value)} if keys else value
 
 
 def with_images(pod_spec: Object, images: Mapping[str, str]) -> Object | None:
@@ -301,27 +240,50 @@ def _remove_old_pods(api: KubeApi, workload: Object, pod_name: re.Pattern[str]) 
 
 
 def _keep_volumes(call: StepCall, api: KubeApi) -> None:
-    """Reserve each directory of local-path that no PersistentVolume has for the claim whose name it carries."""
+    """Reserve each directory that no PersistentVolume has for its claim, and name the other unknown volumes."""
     volumes = {fields.name(volume): volume for volume in list_if_served(api, VOLUMES)}
     known_paths = set(map(local_path, volumes.values()))
+    repair = repair_of(call.context)
 
-    for worker in repair_of(call.context).workers:
-        for claim, path in _find_directories(call.context, worker).items():
-            match = _LOCAL_PATH.fullmatch(PurePosixPath(path).name)
-            if match is None or path in known_paths:
-                continue
+    for node in repair.survivors:
+        connection = living_node(call, node)
 
-            volume = _reserved_volume(match["volume"], claim, path, worker.hostname)
-            api.apply(f"{VOLUMES}/{match['volume']}", volume, dry_run=False)
+        for directory in find_directories(connection, repair.directories):
+            if directory.path not in known_paths:
+                _reserve(call, api, directory, node.hostname)
 
-            if fields.text(get_if_exists(api, claim_path(claim)), "spec", "volumeName") in {"", match["volume"]}:
-                call.warn(f"the claim {claim} is newer than the backup; create it again, and it gets its files back")
-            else:
-                call.partial(
-                    f"the claim {claim}",
-                    reason=f"it was created again since the backup, and its files are in {path} on {worker.name}",
-                    retry="delete the claim and apply it again: it then gets that directory",
-                )
+        for name in sorted(set(install_k3s.run_script(connection, _CSI_VOLUMES_SCRIPT).split()) - volumes.keys()):
+            call.partial(
+                f"the volume {name}",
+                reason=f"a pod on {node.name} has used it, but it is newer than the backup",
+                retry="its storage still has the files: create a PersistentVolume for them, and then its claim",
+            )
+
+
+def _reserve(call: StepCall, api: KubeApi, directory: DataDirectory, hostname: str) -> None:
+    match = LOCAL_PATH.fullmatch(PurePosixPath(directory.path).name)
+    if match is None:
+        return
+
+    claim = Ref(match["namespace"], match["claim"])
+    is_abandoned = directory.claim != claim and directory.changed_at < _backup_time(call.context).timestamp()
+    if is_abandoned:
+        return
+
+    api.apply(
+        f"{VOLUMES}/{match['volume']}",
+        _reserved_volume(match["volume"], claim, directory.path, hostname),
+        dry_run=False,
+    )
+
+    if fields.text(get_if_exists(api, claim_path(claim)), "spec", "volumeName") in {"", match["volume"]}:
+        call.warn(f"the claim {claim} is newer than the backup; create it again, and it gets its files back")
+    else:
+        call.partial(
+            f"the claim {claim}",
+            reason=f"it was created again since the backup, and its files are in {directory.path} on {directory.node}",
+            retry="delete the claim and its pods, and apply it again: it then gets that directory",
+        )
 
 
 def _reserved_volume(name: str, claim: Ref, path: str, hostname: str) -> Object:
@@ -376,43 +338,58 @@ def _label_instances(api: KubeApi, cluster: Ref, instances: Iterable[str], prima
 
 
 def _find_primaries(call: StepCall, api: KubeApi, claims: Iterable[Object]) -> Iterator[tuple[str, int]]:
-    """Yield the name and the timeline of each instance on a worker whose data directory is no standby."""
+    """Yield the name and the timeline of each surviving instance whose data directory is no standby."""
     for claim in claims:
         name = fields.text(claim, "spec", "volumeName")
         path = local_path(get_if_exists(api, f"{VOLUMES}/{name}") or {}) if name else ""
 
-        for worker in repair_of(call.context).workers:
-            node = call.context.shared(TargetMachines).existing_node(worker)
-            timeline = install_k3s.run_script(node, _PRIMARY_SCRIPT, path, name).strip()
+        for node in repair_of(call.context).survivors:
+            timeline = install_k3s.run_script(living_node(call, node), _PRIMARY_SCRIPT, path, name).strip()
             if re.fullmatch("[0-9A-F]{8}", timeline):
                 yield fields.name(claim), int(timeline, 16)
 
 
-def _end_outdated_pods(call: StepCall, api: KubeApi) -> None:
-    """End the pods on the workers that must not go on beside the restored datastore.
+def end_unknown_pods(call: StepCall, nodes: Iterable[ExaminedNode]) -> None:
+    """End the pods that the datastore does not have. A kubelet would start their predecessors beside them."""
+    known = {pod["metadata"]["uid"] for pod in list_if_served(admin_api(call), PODS.path)}
 
-    - The datastore does not have the pod. A kubelet would start its predecessor beside it.
-    - The pod may watch the API, as an operator or an ingress controller does. It would keep the objects that it has
-      cached, and miss all changes until the datastore has passed the revision that it has seen. k3s does not raise the
-      revision in a restore (kubernetes/kubernetes#118501). The kubelet starts such a pod again.
+    _end_pods(call, nodes, lambda uid: uid not in known)
+
+
+class RestartWatchers(Step):
+    """Restarts the containers that may watch the API, as an operator or an ingress controller does.
+
+    They would keep the objects that they have cached, and miss all changes until the datastore has passed the revision
+    that they have seen. k3s does not raise the revision in a restore (kubernetes/kubernetes#118501).
     """
-    pods = list(list_if_served(api, PODS.path))
-    accounts = _accounts_with_roles(api)
-    may_go_on = {pod["metadata"]["uid"] for pod in pods if accounts.isdisjoint(_identities(pod))}
 
-    outdated: list[tuple[Node, list[str]]] = []
-    for worker in repair_of(call.context).workers:
-        node = call.context.shared(TargetMachines).existing_node(worker)
-        directories = install_k3s.run_script(node, _LIST_SCRIPT, "/var/lib/kubelet/pods")
+    action = "restart-watchers"
+    title = "restart the containers that watch the API"
+    category = StepCategory.CLUSTER
+    stakes = (SURVIVING_DATA,)
 
-        # A static pod has a hash in the place of a UID.
-        if uids := sorted(set(re.findall(r"(?m)/([0-9a-f-]{36})$", directories)) - may_go_on):
-            outdated.append((node, uids))
+    def run(self, call: StepCall) -> None:
+        api = admin_api(call)
+        accounts = _accounts_with_roles(api)
+        backup_time = _backup_time(call.context)
+
+        watchers = set()
+        for pod in list_if_served(api, PODS.path):
+            is_restored = datetime.fromisoformat(pod["metadata"]["creationTimestamp"]) <= backup_time
+            if is_restored and not accounts.isdisjoint(_identities(pod)):
+                watchers.add(pod["metadata"]["uid"])
+
+        _end_pods(call, repair_of(call.context).survivors, lambda uid: uid in watchers)
+
+
+def _end_pods(call: StepCall, nodes: Iterable[ExaminedNode], is_chosen: Callable[[str], bool]) -> None:
+    connections = [living_node(call, node) for node in nodes]
+    pods = [set(filter(is_chosen, list_pods(connection))) for connection in connections]
 
     # The primaries go first. If an operator promotes a standby afterwards, that one has every row.
-    for script in (_STOP_PRIMARIES_SCRIPT, _END_PODS_SCRIPT):
-        for node, uids in outdated:
-            install_k3s.run_script(node, script, *uids, deadline=_END_SECONDS)
+    with process.thread_pool(max(len(connections), 1), "end-pods") as pool:
+        list(pool.map(stop_primaries, connections, pods))
+        list(pool.map(end_containers, connections, pods))
 
 
 def _accounts_with_roles(api: KubeApi) -> set[str]:

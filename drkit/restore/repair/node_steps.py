@@ -1,7 +1,6 @@
 """The steps that only a repair needs, in the order in which they run. The new nodes are built by those of a rebuild."""
 
-import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from functools import partial
 from operator import not_
 from typing import Final
@@ -9,9 +8,8 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
-from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, NODES, PODS, SECRETS
-from drkit.cluster.nodes.base import Node
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
+from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, NODES, PODS
 from drkit.cluster.views.nodes import NodeView
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.cluster.workloads.claims import VOLUMES, affinity_hostnames, claim_key
@@ -22,38 +20,78 @@ from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.restore.cutover.fencing import FencedCluster
 from drkit.restore.cutover.floating_ips import move_floating_ips
 from drkit.restore.rebuild import cluster_api, install_k3s
-from drkit.restore.rebuild.datastore import reset_membership, set_datastore_aside, start_all_components
+from drkit.restore.rebuild.datastore import (
+    copy_datastore_back,
+    has_restored_datastore,
+    previous_datastore,
+    reset_membership,
+    start_all_components,
+)
 from drkit.restore.rebuild.install_k3s import UNITS
 from drkit.restore.rebuild.node_setups import MachineStep, NodeSetups, read_live_token
-from drkit.restore.rebuild.provision import wait_for_addresses
-from drkit.restore.repair.examine import ask_systemd
+from drkit.restore.rebuild.node_steps import RestoreDatastore
+from drkit.restore.rebuild.provision import CreateMachine, wait_for_addresses
+from drkit.restore.repair.examine import await_nodes
+from drkit.restore.repair.leftovers import record_replaced_node
+from drkit.restore.repair.living_nodes import living_node, remove_node, repair_of, set_aside, write_configuration
+from drkit.restore.repair.newer_state import end_unknown_pods
+from drkit.restore.repair.revert_steps import (
+    NoWayBack,
+    RestoreServerSetting,
+    awaited_data,
+    record_datastore,
+    record_fence,
+    record_removal,
+)
+from drkit.restore.repair.stakes import LIVING_DATASTORE, LOST_NODES, SURVIVING_DATA
 from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.volumes.steps import REPLACES_ANNOTATION, claim_path
+from drkit.sources.volumes.surviving_steps import RETAIN
 from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
-from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair
+from drkit.steps.repair import Damage, ExaminedNode, NodeCondition
+from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.fenced_nodes import update_fenced_nodes
 from drkit.target.gate.keeper import gatekeeper
-from drkit.target.gate.model import AwaitedData, Gate, GateStage
+from drkit.target.gate.model import Gate, GateStage
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedMachine, TargetMachines
 from drkit.target.providers.base import ProvisionedMachine
 from drkit.target.ready_nodes import NODE_READY_SECONDS, wait_for_nodes
 
-_log = logging.getLogger(__name__)
-
 _REMOVAL_SECONDS: Final = 300.0
 _ENDPOINT_SECONDS: Final = 60.0
 """The entry of an API server expires after 15 s, and the others look every 10 s."""
 _API_ENDPOINTS: Final = "/api/v1/namespaces/default/endpoints/kubernetes"
-_ATTACHMENTS: Final = "/apis/storage.k8s.io/v1/volumeattachments"
-_NO_FINALIZERS: Final = {"metadata": {"finalizers": None}}
 
 
-def repair_of(context: RestoreContext) -> Repair:
-    """Return what the plan of a repair has found."""
-    assert context.survey.repair is not None  # noqa: S101 - no other plan has the steps that ask
-    return context.survey.repair
+class RestartedMachines(StepResult):
+    """The machines that have not come back."""
+
+    unmasked = ("silent",)
+
+    silent: tuple[str, ...]
+
+
+class RestartMachines(Step):
+    """A machine that is only off, or that hangs, has newer data than the backup."""
+
+    action = "power-on"
+    title = "power on or reset {nodes}; wait until Ready"
+    category = StepCategory.MACHINES
+    stakes = (LOST_NODES,)
+
+    nodes: str
+
+    def run(self, call: StepCall) -> RestartedMachines:
+        context = call.context
+        infrastructure = context.shared(Infrastructure)
+
+        restarted = infrastructure.provider.restart_old_machines(infrastructure.desired)
+        refused = [node.name for node in repair_of(context).lost if node.name not in restarted]
+
+        silent = await_nodes(context.config, context.topology, restarted) if restarted else []
+        return RestartedMachines(silent=(*refused, *silent))
 
 
 class FenceNodes(Step):
@@ -67,6 +105,7 @@ class FenceNodes(Step):
     instead_of_done = "power off the lost machines, then continue with --resume --old-is-dead"
     title = "power off {nodes}, or stop k3s there"
     category = StepCategory.MACHINES
+    stakes = (LOST_NODES, LIVING_DATASTORE)
 
     nodes: str
 
@@ -82,7 +121,7 @@ class FenceNodes(Step):
 
         for node in repair_of(context).lost:
             is_certain = context.request.old_is_dead or node.name in under_control or node.address in reused
-            if not is_certain and _must_be_off(context, node) and not _answers(context, node):
+            if not is_certain and _must_be_off(context, node) and not node.is_readable:
                 raise PreflightFailed(
                     f"{node.name} does not answer, but drkit cannot make sure that it stays off; if it came back,"
                     " it would run the applications a second time",
@@ -91,27 +130,19 @@ class FenceNodes(Step):
 
     def run(self, call: StepCall) -> FencedCluster:
         context = call.context
-        repair = repair_of(context)
-        if repair.has_api:
-            # This waits for the lease of a drill, which may have cut the power on purpose.
-            ready = {node.name for node in NodeView.read_all(admin_api(call)) if node.ready}
-            if (returned := [node.name for node in repair.lost if node.name in ready]) and not context.request.nodes:
-                raise PreflightFailed(f"{', '.join(returned)} is back, so nothing was changed", explains_resume=True)
+        record_fence(call)
 
         infrastructure = context.shared(Infrastructure)
         statuses = infrastructure.provider.fence(infrastructure.desired)
         off = {status.name for status in statuses if status.off}
         reused = infrastructure.provider.machine_addresses(infrastructure.desired)
+        stopped = {saved.node for saved in context.saves}
 
-        for node in repair.lost:
+        for node in repair_of(context).lost:
             if node.name in off:
                 call.note(f"{node.name} is powered off or deleted")
-            elif _answers(context, node):
-                connection = context.shared(TargetMachines).existing_node(node)
-                install_k3s.disable_k3s(connection, node.role)
-                call.note(f"k3s is stopped and disabled on {node.name}, which keeps its files")
-            elif node.address not in reused:
-                call.warn(f"{node.name} could not be reached; reinstall it before you use it again")
+            elif node.name not in stopped and node.address not in reused:
+                call.warn(f"{node.name} could not be reached; if it answers again, the next backup saves its files")
 
         return FencedCluster.of(statuses)
 
@@ -122,8 +153,10 @@ def _must_be_off(context: RestoreContext, node: ExaminedNode) -> bool:
     return gives_up_its_name or (node.role == "server" and not repair_of(context).has_api)
 
 
-def _answers(context: RestoreContext, node: ExaminedNode) -> bool:
-    return ask_systemd(context.config.cluster, node) is not NodeCondition.LOST
+class ReplaceMachine(CreateMachine):
+    """The new machine may take the name and the addresses of a lost one."""
+
+    stakes = (LOST_NODES,)
 
 
 class KeepServer(MachineStep):
@@ -132,20 +165,35 @@ class KeepServer(MachineStep):
     action = "server"
     instead_of_done = RESULT_IS_NEEDED
     title = "stop k3s, and keep its database and configuration in another directory"
+    stakes = (LIVING_DATASTORE, SURVIVING_DATA)
 
     def run(self, call: StepCall) -> CreatedMachine:
         (server,) = (node for node in repair_of(call.context).nodes if node.name == self.machine.name)
-        connection = call.context.shared(TargetMachines).existing_node(server)
-        settings = call.context.shared(NodeSetups).settings()
+        connection = living_node(call, server)
 
         internal = tuple(call.context.shared(NodeSetups).old_nodes()[self.machine.name].internal)
         public = tuple(address for address in server.ips if address not in internal)
         machine = ProvisionedMachine(server.name, server.name, server.address, public=public, private=internal)
         node = wait_for_addresses(connection, "server", machine)
 
-        directory = set_datastore_aside(connection, settings, call.context.restore_id)
-        call.note(f"the previous datastore of {server.name} is in {directory}")
+        record_datastore(call, server)
+        set_aside(call, server)
+        install_k3s.replace_marker(connection, call.context.restore_id)
+
         return CreatedMachine(server=machine, node=node)
+
+
+class ReplaceDatastore(RestoreDatastore):
+    """On a k3s server that stays, it first sets aside what k3s or the user has put there since ``KeepServer``."""
+
+    stakes = (LIVING_DATASTORE, SURVIVING_DATA)
+
+    def run(self, call: StepCall) -> None:
+        server = repair_of(call.context).kept_server
+        if server and not has_restored_datastore(self.node(call), call.context.restore_id):
+            set_aside(call, server)
+
+        super().run(call)
 
 
 class ResetQuorum(Step):
@@ -154,6 +202,7 @@ class ResetQuorum(Step):
     action = "reset-etcd"
     title = "reset etcd on {server} from its own data, and start k3s"
     category = StepCategory.CLUSTER
+    stakes = (LOST_NODES, LIVING_DATASTORE)
     starts_pods = True
 
     server: str
@@ -163,22 +212,25 @@ class ResetQuorum(Step):
         assert server is not None  # noqa: S101 - a quorum is reset only on a survivor
 
         setups = call.context.shared(NodeSetups)
-        connection = call.context.shared(TargetMachines).existing_node(server)
+        connection = living_node(call, server)
+        restore_id = call.context.restore_id
+        settings = setups.live_settings(server)
+
+        # The reset works on a copy. A later attempt starts from the first state again.
+        if not has_restored_datastore(connection, restore_id):
+            record_datastore(call, server)
+            set_aside(call, server)
+            copy_datastore_back(connection, settings, previous_datastore(settings, restore_id))
 
         # k3s refuses a reset while it has a server to join.
         editor = K3sConfigEditor(setups.live_files(server), UNITS["server"])
         if editor.value("server") is not None:
             editor.remove("server")
             editor.set("cluster-init", value=True)
-            _write_configuration(connection, editor)
+            write_configuration(connection, editor)
 
-        settings = setups.live_settings(server)
-        reset_membership(connection, settings, call.context.restore_id, token=read_live_token(connection, settings))
+        reset_membership(connection, settings, restore_id, token=read_live_token(connection, settings))
         start_all_components(connection, settings)
-
-
-def _write_configuration(node: Node, editor: K3sConfigEditor) -> None:
-    install_k3s.run_script(node, install_k3s.UNPACK_SCRIPT, stdin=install_k3s.pack_files(editor.files()))
 
 
 class HoldLostData(Step):
@@ -187,73 +239,38 @@ class HoldLostData(Step):
     action = "hold-pods"
     title = "keep the pods of the lost data from starting without it"
     category = StepCategory.OBJECTS
-    always_run = True  # each attempt needs its gatekeeper
+    stakes = (LOST_NODES,)
 
     def run(self, call: StepCall) -> None:
         keeper = gatekeeper(call)
-        if self.id in call.context.results:
-            return
-
-        awaited = [
-            AwaitedData(source=item.source, location=item.location, retry=call.context.plan.command)
-            for item in repair_of(call.context).data.sources
-        ]
         gate = keeper.read() or Gate(stage=GateStage.WAITING)
-        keeper.close(gate.awaiting(awaited))
+
+        keeper.close(gate.awaiting(awaited_data(call.context)))
 
 
 class RemoveNodes(Step):
-    """Deletes the objects of the lost nodes. k3s removes the etcd member of a deleted Node (pkg/etcd/controller.go)."""
+    """Deletes the objects of the lost nodes. Their disks stay as they are, and ``drkit status`` lists them."""
 
     action = "remove-nodes"
     title = "remove {nodes} from the cluster, with their pods, passwords and etcd members"
     category = StepCategory.CLUSTER
+    stakes = (LOST_NODES,)
 
     nodes: str
 
     def run(self, call: StepCall) -> None:
+        context = call.context
         api = admin_api(call)
-        repair = repair_of(call.context)
+        repair = repair_of(context)
+        record_removal(call, api)
+
         lost = [node.name for node in repair.lost]
+        update_fenced_nodes(api, refuse=lost, admit=context.shared(TargetMachines).planned)
+
         has_controllers = repair.damage is not Damage.DATASTORE
-
-        update_fenced_nodes(api, refuse=lost, admit=call.context.shared(TargetMachines).planned)
-
-        for name in lost:
-            path = NODES.object_path("", name)
-            if not has_controllers:
-                patch_if_exists(api, path, _NO_FINALIZERS)
-
-            api.delete(path)
-            hint = "k3s removes its etcd member first: check journalctl -u k3s on the other k3s servers"
-            wait_for(
-                f"the removal of {name}",
-                partial(_check_deleted, api, path),
-                seconds=_REMOVAL_SECONDS,
-                error=RestoreFailed,
-                hint=hint,
-            )
-            api.delete(SECRETS.object_path("kube-system", f"{name}.node-password.k3s"))
-
-        delete_pods(api, [pod for pod in list_if_served(api, PODS.path) if _node_of(pod) in lost])
-        for attachment in list_if_served(api, _ATTACHMENTS):
-            if _node_of(attachment) in lost:
-                api.delete(f"{_ATTACHMENTS}/{fields.name(attachment)}")
-
-
-def _node_of(obj: Object) -> str:
-    return fields.text(obj, "spec", "nodeName")
-
-
-def _check_deleted(api: KubeApi, path: str) -> None:
-    if get_if_exists(api, path) is not None:
-        raise NotReady
-
-
-def delete_pods(api: KubeApi, pods: Iterable[Object]) -> None:
-    """Delete pods that no kubelet will confirm as stopped."""
-    for pod in pods:
-        api.delete(PODS.object_path(*fields.namespaced_name(pod)), uid=pod["metadata"]["uid"], grace=0)
+        for node in repair.lost:
+            record_replaced_node(context, node)
+            remove_node(api, node.name, has_controllers=has_controllers, seconds=_REMOVAL_SECONDS)
 
 
 class RestartNodes(Step):
@@ -262,6 +279,7 @@ class RestartNodes(Step):
     action = "restart"
     title = "start k3s on the surviving nodes; wait until Ready"
     category = StepCategory.CLUSTER
+    stakes = (SURVIVING_DATA,)
 
     def run(self, call: StepCall) -> None:
         context = call.context
@@ -273,8 +291,11 @@ class RestartNodes(Step):
         # A kubelet must not keep what it has seen of a datastore that is newer than the restored one.
         restarted = []
         heartbeats = _read_heartbeats(api) if repair.damage is Damage.DATASTORE else {}
+        if context.plan.steps_of(RestoreDatastore):
+            end_unknown_pods(call, [node for node in repair.survivors if node.role == "agent"])
+
         for node in repair.survivors:
-            connection = context.shared(TargetMachines).existing_node(node)
+            connection = living_node(call, node)
             has_new_server = self._point_at_living_server(call, node)
             has_older_datastore = repair.damage is Damage.DATASTORE and node.role == "agent"
             needs_restart = has_older_datastore or (has_new_server and node.role == "agent")
@@ -310,13 +331,14 @@ class RestartNodes(Step):
         if url.hostname == living or url.hostname not in lost_hosts:
             return call.is_retry and url.hostname == living
 
+        call.before_change(RestoreServerSetting(node=node, server=editor.text("server")))
         if node == repair.server:  # it cannot join itself, and reads this setting only if it has no datastore
             editor.remove("server")
         else:
             editor.set("server", f"https://{join_host_port(living, url.port or API_PORT)}")
             call.note(f"{node.name} now joins through {living}")
 
-        _write_configuration(machines.existing_node(node), editor)
+        write_configuration(living_node(call, node), editor)
         return True
 
 
@@ -346,6 +368,7 @@ class FinishNodes(Step):
     action = "labels"
     title = "restore labels; make the new nodes targets of the load balancers, and move floating IPs"
     category = StepCategory.TRAFFIC
+    stakes = (LOST_NODES,)
 
     def run(self, call: StepCall) -> None:
         context = call.context
@@ -387,31 +410,40 @@ class ReplaceInstances(Step):
     action = "replace-instances"
     title = "delete the lost instances of CloudNativePG, so that it creates new ones"
     category = StepCategory.OBJECTS
+    stakes = (LOST_NODES,)
 
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
         data = repair_of(call.context).data
         hostnames = {node.hostname for node in repair_of(call.context).lost}
+        call.before_change(NoWayBack(reason="CloudNativePG has replaced its instances"))
+
+        claims = []
+        for claim in list_if_served(api, CLAIMS.path):
+            cluster = Ref(fields.namespace(claim), fields.labels(claim).get(CLUSTER_LABEL, ""))
+            if claim_key(claim) in data.instance_claims or cluster in data.clusters:
+                claims.append(claim)
+
+        # A Cluster takes its claims along, so their volumes are retained first.
+        lost = [(claim, volume) for claim in claims if (volume := _lost_volume(api, claim, hostnames))]
+        for _claim, volume in lost:
+            api.patch(volume, RETAIN)
 
         for cluster in data.clusters:
             api.delete(CLUSTERS.object_path(*cluster))
 
-        for claim in list_if_served(api, CLAIMS.path):
-            cluster = Ref(fields.namespace(claim), fields.labels(claim).get(CLUSTER_LABEL, ""))
-            if claim_key(claim) in data.instance_claims or cluster in data.clusters:
-                _delete_instance(api, claim, hostnames)
+        for claim, volume in lost:
+            api.delete(volume)  # it stays until its claim is gone
+            api.delete(claim_path(claim_key(claim)), uid=claim["metadata"]["uid"])
+
+            if instance := fields.labels(claim).get("cnpg.io/instanceName"):
+                api.delete(PODS.object_path(fields.namespace(claim), instance), grace=0)
 
 
-def _delete_instance(api: KubeApi, claim: Object, lost_hostnames: Collection[str]) -> None:
-    volume_path = f"{VOLUMES}/{fields.text(claim, 'spec', 'volumeName')}"
-    volume = get_if_exists(api, volume_path) if fields.text(claim, "spec", "volumeName") else None
-    if volume is None or set(affinity_hostnames(volume["spec"])).isdisjoint(lost_hostnames):
-        return
+def _lost_volume(api: KubeApi, claim: Object, lost_hostnames: Collection[str]) -> str:
+    """Return the path of a claim's volume if that is on a lost node, and otherwise an empty string."""
+    name = fields.text(claim, "spec", "volumeName")
+    volume = get_if_exists(api, f"{VOLUMES}/{name}") if name else None
 
-    namespace = fields.namespace(claim)
-    api.patch(volume_path, {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
-    api.delete(volume_path)  # it stays until its claim is gone
-    api.delete(claim_path(claim_key(claim)), uid=claim["metadata"]["uid"])
-
-    if instance := fields.labels(claim).get("cnpg.io/instanceName"):
-        api.delete(PODS.object_path(namespace, instance), grace=0)
+    is_lost = volume is not None and not set(affinity_hostnames(volume["spec"])).isdisjoint(lost_hostnames)
+    return f"{VOLUMES}/{name}" if is_lost else ""

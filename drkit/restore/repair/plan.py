@@ -1,11 +1,10 @@
-"""The plan of a repair, in four stages. Each may be empty.
+"""The steps of a repair, in five stages. Each may be empty.
 
-1. The lost nodes are fenced.
+1. The lost nodes are fenced. One that still answers hands its files over.
 2. New machines are prepared, by the steps of a rebuild.
 3. The API server comes back, from the survivor's etcd or from the backup.
 4. The lost nodes leave the cluster, the new ones join, and the lost claims get new volumes.
-
-The data is not part of this plan. Its pods wait at the gate, and an ordinary undo loads it afterwards.
+5. ``drkit.yaml`` gets the new nodes, and an undo loads the lost data. Its pods have waited at the gate.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,67 +14,66 @@ from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.workloads.claims import claim_key
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
-from drkit.config.model import Config
-from drkit.config.sections import LIVE_TARGET, LiveTarget, Server
+from drkit.config.sections import LiveTarget, Server
 from drkit.restore.rebuild.host_plan import plan_the_rest
 from drkit.restore.rebuild.node_plan import choose_file_source, prepare_machines
 from drkit.restore.rebuild.node_setups import DATASTORE, WriteNodeFiles, has_wireguard
-from drkit.restore.rebuild.node_steps import EnableManifests, JoinCluster, RestoreDatastore, StartApi, StartK3sServer
-from drkit.restore.rebuild.provision import provision_steps
-from drkit.restore.repair.newer_state import KeepNewerState, ListContainers, StopAgents
+from drkit.restore.rebuild.node_steps import EnableManifests, JoinCluster, StartApi, StartK3sServer
+from drkit.restore.rebuild.provision import CreateMachine, provision_steps
+from drkit.restore.repair.living_nodes import repair_of
+from drkit.restore.repair.load_steps import LoadLostData, SwitchNodes
+from drkit.restore.repair.newer_state import KeepNewerState, ListContainers, RestartWatchers, StopAgents
 from drkit.restore.repair.node_steps import (
     FenceNodes,
     FinishNodes,
     HoldLostData,
     KeepServer,
     RemoveNodes,
+    ReplaceDatastore,
     ReplaceInstances,
+    ReplaceMachine,
     ResetQuorum,
+    RestartMachines,
     RestartNodes,
 )
+from drkit.restore.repair.stakes import copied_sources
 from drkit.sources.k3s.details import DatastoreDetails
 from drkit.sources.volumes.surviving_steps import RenewClaim
-from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.repair import Damage, Repair, spare_command
-from drkit.steps.request import RestoreRequest
-from drkit.target.machines import machine_step_id
 
 
-def choose_target(config: Config, request: RestoreRequest, repair: Repair) -> str:
-    """Return the target whose provider fences the lost nodes and supplies their replacements."""
-    if repair.kept_server or repair.damage is Damage.STOPPED:
-        return LIVE_TARGET
-
-    return request.target or next(iter(config.rebuild_targets), LIVE_TARGET)
-
-
-def plan_repair(draft: PlanDraft, repair: Repair) -> RestorePlan:
-    """Return the plan, without its sources.
+def plan_repair(draft: PlanDraft) -> None:
+    """Add the steps for what the survey has found.
 
     Raises:
         PreflightFailed: a k3s server must be replaced, and the target has no machine; or the nodes need WireGuard.
     """
     add = partial(draft.add, RestorePhase.NODES)
-
-    if repair.damage is Damage.STOPPED:
-        add(RestartNodes())
-        return _finish(draft)
-
+    repair = repair_of(draft)
     lost_names = ", ".join(node.name for node in repair.lost)
+    draft.used_sources += draft.sources
+
+    if repair.damage in {Damage.STOPPED, Damage.SILENT}:
+        add(RestartMachines(nodes=lost_names) if repair.lost else RestartNodes())
+        return
+
     fenced = [add(FenceNodes(nodes=lost_names))] if repair.lost else []
+    if repair.damage is Damage.DATASTORE:
+        fenced = [add(ListContainers(), *fenced)]
 
     new_machines = _choose_machines(draft, repair)
     prepared = _prepare(draft, repair, new_machines, fenced)
 
     has_api = _bring_back_api(draft, repair, prepared, fenced)
-    if repair.data.sources:
+    has_lost_data = bool(repair.data.sources or repair.data.files)
+    if has_lost_data:
         has_api = [add(HoldLostData(), *has_api)]
 
-    # A new node may take the name of a lost one, which is known once its machine exists.
-    created = [machine_step_id(machine.name) for machine in draft.machines]
-    removed = [add(RemoveNodes(nodes=lost_names), *has_api, *created)] if repair.lost else has_api
+    # A new node may take the name of a lost one, which is known once its machine exists. Until the machines are ready
+    # to join, a lost node can come back and keep its place.
+    removed = [add(RemoveNodes(nodes=lost_names), *has_api, *prepared.values())] if repair.lost else has_api
     joined = _join(draft, repair, prepared, removed)
 
     for claim in repair.data.claims:
@@ -83,20 +81,10 @@ def plan_repair(draft: PlanDraft, repair: Repair) -> RestorePlan:
     if repair.data.instance_claims or repair.data.clusters:
         add(ReplaceInstances(), joined)
 
+    if repair.lost:
+        draft.add(RestorePhase.DATA, LoadLostData(), draft.add(RestorePhase.DATA, SwitchNodes()))
+
     _name_losses(draft, repair)
-    return _finish(draft)
-
-
-def _finish(draft: PlanDraft) -> RestorePlan:
-    return RestorePlan(
-        cluster=draft.config.cluster.name,
-        request=draft.request,
-        survey=draft.survey,
-        mode=draft.mode,
-        steps=tuple(draft.steps[RestorePhase.NODES]),
-        machines=tuple(draft.machines),
-        findings=tuple(draft.findings),
-    )
 
 
 def _choose_machines(draft: PlanDraft, repair: Repair) -> list[PlannedMachine]:
@@ -153,7 +141,7 @@ def _prepare(
 
     if draft.machines:
         for step in provision_steps(draft):
-            add(step, *step.needs, *fenced)
+            add(ReplaceMachine(**dict(step)) if isinstance(step, CreateMachine) else step, *step.needs, *fenced)
         plan_the_rest(draft, file_sources)
         prepared = prepare_machines(draft, file_sources)
 
@@ -181,9 +169,8 @@ def _bring_back_api(
     if datastore not in {DatastoreType.EMBEDDED_ETCD, DatastoreType.SQLITE}:  # it has outlived the k3s server
         return [add(StartApi(machine=server), prepared[server])]
 
-    restored = add(RestoreDatastore(machine=server, datastore=datastore), prepared[server])
-    stopped = add(StopAgents(), add(ListContainers(), restored))
-    return [add(KeepNewerState(), add(StartApi(machine=server), stopped))]
+    restored = add(ReplaceDatastore(machine=server, datastore=datastore), prepared[server])
+    return [add(KeepNewerState(), add(StartApi(machine=server), add(StopAgents(), restored)))]
 
 
 def _join(draft: PlanDraft, repair: Repair, prepared: Mapping[PlannedMachine, str], removed: Sequence[str]) -> str:
@@ -195,6 +182,9 @@ def _join(draft: PlanDraft, repair: Repair, prepared: Mapping[PlannedMachine, st
         removed = [add(StartK3sServer(machine=joining.pop(0)), *removed)]
 
     previous = add(RestartNodes(), *removed)
+    if any(isinstance(step, KeepNewerState) for step in draft.steps[RestorePhase.NODES]):
+        previous = add(RestartWatchers(), previous)
+
     for machine in joining:
         previous = add(JoinCluster(machine=machine), previous, prepared[machine])
 
@@ -204,11 +194,20 @@ def _join(draft: PlanDraft, repair: Repair, prepared: Mapping[PlannedMachine, st
 
 
 def _name_losses(draft: PlanDraft, repair: Repair) -> None:
+    copied = copied_sources(repair, draft.request)
+
     for name in repair.data.without_backup:
-        if not draft.config.skips_volume(Ref.parse(name)):
+        if not (draft.config.skips_volume(Ref.parse(name)) or f"volumes/{name}" in copied):
             draft.warn_of_loss(
                 f"{name} was on a lost node and has no backup: it will be empty",
                 "if the node's disk can be repaired, do that instead",
+            )
+
+    for node in repair.lost:
+        if node.name in repair.working and not node.is_readable:
+            draft.warn_of_loss(
+                f"{node.name} works, but drkit cannot log in to copy its files",
+                "check the firewall and the SSH key: drkit setup check",
             )
 
     gone = {node.name for node in repair.lost} - {machine.name for machine in draft.machines}

@@ -1,331 +1,201 @@
-"""Propose a repair, and carry out its plan. ``drkit.setup.adoption.finish_repair`` then loads the data and backs up.
+"""``drkit restore`` without a target. The engine plans, runs, resumes and reverts; this file chooses which is due.
 
-A repair is *unfinished* from its first step until that backup. Any later ``drkit restore`` without a target continues
-it, unless the user names other nodes, or what it would replace has recovered in time.
+An interrupted repair is continued. If a stake finds it obsolete, then or while it runs, it is reverted instead, and the
+nodes are examined again.
 """
 
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, nullcontext
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
 
 from drkit.backup.prune.run import RESUME_PERIOD
-from drkit.cluster.kube.api import KubeApi, list_if_served
-from drkit.cluster.kube.resources import CLAIMS
-from drkit.cluster.workloads.claims import VOLUMES
-from drkit.common import state
-from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.common.state_files import StateFile
-from drkit.common.text_format import format_age
+from drkit.common.errors import PreflightFailed
+from drkit.common.findings import Finding
+from drkit.common.progress import Reporter
 from drkit.common.values import Value
-from drkit.common.waiting import poll
-from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
-from drkit.restore.engine.assess_plan import require_ready
-from drkit.restore.engine.attempt import start_attempt
-from drkit.restore.engine.open_backups import Backups
-from drkit.restore.engine.planner import planned_sources
-from drkit.restore.engine.previous_runs import read_previous
-from drkit.restore.engine.report import RestoreReport
-from drkit.restore.engine.request_checks import get_target
-from drkit.restore.rebuild.node_setups import DATASTORE
-from drkit.restore.rebuild.node_steps import RestoreDatastore, StartApi
-from drkit.restore.repair.examine import ClusterState, diagnose, examine_cluster, find_stranded
-from drkit.restore.repair.failing_server import require_replaceable_datastore, require_undamaged_datastore
-from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
-from drkit.restore.repair.newer_state import saving_workers
-from drkit.restore.repair.node_steps import HoldLostData, RemoveNodes, ResetQuorum
-from drkit.restore.repair.plan import choose_target, plan_repair
-from drkit.sources.k3s.details import DatastoreDetails
-from drkit.sources.objects.restore.backed_up_objects import read_objects
-from drkit.steps.base import RestorePlan
-from drkit.steps.plan_draft import PlanDraft
+from drkit.restore import run
+from drkit.restore.engine.open_backups import Backups, open_backups
+from drkit.restore.engine.prepare import prepare
+from drkit.restore.engine.previous_runs import read_previous, read_restore
+from drkit.restore.engine.report import RestoreReport, build_report
+from drkit.restore.engine.revert import revert
+from drkit.restore.repair.examine import await_nodes
+from drkit.restore.repair.leftovers import save_replaced_nodes
+from drkit.restore.repair.load_steps import LoadedData
+from drkit.restore.repair.proposal import RepairProposal, describe_repair
+from drkit.restore.repair.stakes import has_replaced
+from drkit.restore.repair.way import NothingToRepair, RepairWay
+from drkit.steps.executor import check_stakes
 from drkit.steps.policies import Operation
-from drkit.steps.repair import REPAIR_JOURNALS, Damage, ExaminedNode, NodeCondition, Repair
-from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.restore_journal import RestoreHistory
-from drkit.steps.restore_summaries import RestoreSummary, restore_time
-from drkit.steps.survey import Survey
-from drkit.target.infrastructure import Infrastructure
-from drkit.target.live_objects import MANIFESTS_SOURCE
-from drkit.vault.points.archive_names import slug
-from drkit.vault.points.model import SourceArchives
-from drkit.vault.points.selection import SelectedSource
+from drkit.steps.repair import REPAIR_JOURNALS, Damage
+from drkit.steps.request import RestoreRequest
+from drkit.steps.restore_journal import RestoreHistory, open_journal
+from drkit.steps.restore_summaries import RestoreSummary
+from drkit.steps.stakes import PlanIsObsolete
 from drkit.vault.site import Site
 
-_CLUSTER_KINDS = ("topology", "server-files", "datastore")
-_DATA_KINDS = ("volumes", "command", "database")
-_HOURS_PER_MONTH = 730
-_STARTING_SECONDS = 60.0
-_CHANGE_DATASTORE = (RestoreDatastore, ResetQuorum, StartApi, HoldLostData, RemoveNodes)
+_MAX_ROUNDS = 4
+"""Enough to give up a repair, to restart machines, to replace one, and to give that up too."""
 
 
-class RepairProposal(Value):
-    """What is alive, and what the smallest repair does, loses and costs. Without a plan, nothing is broken."""
+class RepairResult(Value):
+    """The outcome of each part. Without a report of the nodes, nothing had to be repaired."""
 
-    nodes: tuple[ExaminedNode, ...]
-    actions: tuple[str, ...] = ()
-    losses: tuple[str, ...] = ()
-    cost: str = ""
-    plan: RestorePlan | None = None
+    proposal: RepairProposal
+    nodes: RestoreReport | None = None
+    data: RestoreReport | None = None
+    protection: tuple[Finding, ...] = ()
+
+    @property
+    def is_partial(self) -> bool:
+        reports = [report for report in (self.nodes, self.data) if report]
+
+        return any(report.partial for report in reports) or any(finding.is_failure for finding in self.protection)
 
 
-def propose_repair(backups: Backups, request: RestoreRequest) -> RepairProposal:
-    """Examine the cluster, and plan its repair. Nothing is changed.
+@dataclass(frozen=True)
+class _Due:
+    """A proposal, and the function that carries it out. That returns no report if it has given up a repair."""
+
+    proposal: RepairProposal
+    carry_out: Callable[[], RestoreReport | None] = lambda: None
+
+
+def propose_repair(site: Site, request: RestoreRequest, reporter: Reporter) -> RepairProposal:
+    """Return what ``repair_cluster`` would ask first, or raise what it would raise. Nothing is changed."""
+    return _find_due(site, request.replace(operation=Operation.REPAIR), reporter).proposal
+
+
+def repair_cluster(
+    site: Site, request: RestoreRequest, approve: Callable[[RepairProposal], None], reporter: Reporter
+) -> RepairResult:
+    """Find what is lost, have its repair approved, and carry that out.
+
+    Args:
+        approve: shows a proposal, and raises to decline it. It is called again if a further repair is due.
 
     Raises:
         ClusterIsLost: no node is left.
         PreflightFailed: replacing nodes would not help, or the backups cannot do it.
     """
-    config = backups.config
-    newest = _choose(backups, request, (*_CLUSTER_KINDS, MANIFESTS_SOURCE), with_removed=True)
-    sources = backups.archives(newest.values())
-    datastore = DatastoreDetails.of(sources[DATASTORE]).datastore if DATASTORE in sources else None
+    request = request.replace(operation=Operation.REPAIR)
+    result = None
+    obsolete = None
 
-    with ExitStack() as stack:
-        with backups.reporter.task("looking at the nodes"):
-            examined = examine_cluster(config, backups.topology(sources), stack)
+    for _ in range(_MAX_ROUNDS):
+        due = _find_due(site, request, reporter)
+        if not due.proposal.actions:
+            save_replaced_nodes(site, reporter)
+            return result or RepairResult(proposal=due.proposal)
 
-        repair = diagnose(examined, request.nodes, datastore)
-        if repair is None:
-            return RepairProposal(nodes=examined.nodes)
+        # The user's consent was for the repair that has been given up.
+        if obsolete and due.proposal.losses:
+            break
+        approve(due.proposal)
 
-        if kept := repair.kept_server:
-            require_replaceable_datastore(
-                config.cluster, kept, examined.api_error, allow_data_loss=request.allow_data_loss
-            )
-        if repair.damage is Damage.QUORUM and repair.server:
-            require_undamaged_datastore(config.cluster, repair.server)
+        try:
+            report = due.carry_out()
+        except PlanIsObsolete as error:
+            obsolete = error.message
+            _give_up(open_backups(site, request, reporter), _find_unfinished(site), obsolete)
+            continue
 
-        # Later backups know little of the lost nodes, and may take their data for removed.
-        before_loss = request.replace(at=_end_of_complete_backups(backups, newest, repair.lost))
-        newest |= _choose(backups, before_loss, ("topology", *_DATA_KINDS), with_removed=False)
+        if report:
+            result = RepairResult(proposal=due.proposal, nodes=report, data=_read_data_report(report))
+        if result and report and not _has_only_restarted(result):
+            return result
 
-        if repair.lost:
-            api = examined.api if repair.damage is not Damage.DATASTORE else None
-            storage = _read_storage(api) if api else _read_backed_up_storage(backups, sources)
-            data = find_lost_data(storage, backups.archives(newest.values()).values(), repair.lost)
-            repair = repair.replace(data=data, stranded=find_stranded(api, repair.lost) if api else ())
-
-    plan = _plan(backups, request, repair, newest)
-    actions = list(_describe_actions(plan, repair))
-
-    examined_nodes = {node.name: node for node in (*examined.nodes, *repair.nodes)}
-    if left_out := [node.name for node in examined.nodes if node.is_lost and node not in repair.nodes]:
-        actions.append(f"leave {', '.join(left_out)} to the next drkit restore")
-
-    return RepairProposal(
-        nodes=tuple(examined_nodes.values()),
-        actions=tuple(actions),
-        losses=tuple(_describe_losses(repair, newest)),
-        cost=_describe_cost(backups, plan),
-        plan=plan,
-    )
+    raise PreflightFailed(f"the repair was given up: {obsolete or 'it has not helped'}", "run drkit restore again")
 
 
-def _choose(
-    backups: Backups, request: RestoreRequest, kinds: Collection[str], *, with_removed: bool
-) -> dict[str, SelectedSource]:
-    chosen = backups.select(request, (), with_removed=with_removed).chosen
-
-    return {choice.source.name: choice for choice in chosen if choice.source.kind in kinds}
+def _has_only_restarted(result: RepairResult) -> bool:
+    repair = result.proposal.plan.survey.repair if result.proposal.plan else None
+    return repair is not None and repair.damage is Damage.SILENT
 
 
-def _end_of_complete_backups(
-    backups: Backups, newest: dict[str, SelectedSource], lost: Sequence[ExaminedNode]
-) -> datetime | None:
-    """Return a time just before the first backup that has not reached a lost node; None if all have."""
-    reached = [choice.point.created for node in lost if (choice := newest.get(f"server-files/{node.name}"))]
-    later = [point.created for point in backups.catalog.points if reached and point.created > min(reached)]
+def _find_due(site: Site, request: RestoreRequest, reporter: Reporter) -> _Due:
+    unfinished = _find_unfinished(site)
+    is_worth_continuing = unfinished is not None and (unfinished.has_changes or request.done)
+    if unfinished and is_worth_continuing and (due := _continue(site, request, unfinished, reporter)):
+        return due
 
-    return min(later) - timedelta(seconds=1) if later else None
+    way = RepairWay()
+    try:
+        preparation = prepare(site, request, way, reporter)
+    except NothingToRepair:
+        return _Due(RepairProposal(nodes=way.nodes))
 
-
-def _read_storage(api: KubeApi) -> StorageObjects:
-    return StorageObjects(claims=list(list_if_served(api, CLAIMS.path)), volumes=list(list_if_served(api, VOLUMES)))
-
-
-def _read_backed_up_storage(backups: Backups, sources: SourceArchives) -> StorageObjects:
-    objects = list(read_objects(backups.vaults, sources[MANIFESTS_SOURCE], backups.warnings.append))
-
-    return StorageObjects(
-        claims=[obj for kind, obj in objects if kind.kind == "PersistentVolumeClaim"],
-        volumes=[obj for kind, obj in objects if kind.kind == "PersistentVolume"],
-    )
+    proposal = describe_repair(preparation.backups, preparation.plan, way.nodes)
+    return _Due(proposal, partial(run.run_prepared, preparation, _is_approved))
 
 
-def _plan(backups: Backups, request: RestoreRequest, repair: Repair, newest: dict[str, SelectedSource]) -> RestorePlan:
-    if repair.damage is Damage.DATASTORE and DATASTORE not in newest:
-        raise NoSuchPoint("the datastore has no backup", "rebuild from the objects: drkit restore --to new-cluster")
-
-    # The workers' volumes are read to find their directories.
-    kinds = (*_CLUSTER_KINDS, "volumes") if repair.damage is Damage.DATASTORE else _CLUSTER_KINDS
-    used = {name: choice for name, choice in newest.items() if choice.source.kind in kinds}
-    sources = backups.archives(used.values())
-
-    target = choose_target(backups.config, request, repair)
-    creates_machines = get_target(backups.config, target).creates_machines
-
-    # A machine that the provider has powered off can hand on its name, and with it its addresses and pinned workloads.
-    draft = PlanDraft(
-        config=backups.config,
-        request=request.replace(operation=Operation.REPAIR, target=target, replace_servers=creates_machines),
-        survey=Survey(repair=repair),
-        mode=RestoreMode.PARTIAL,
-        sources=sources,
-        points={name: choice.point.id for name, choice in used.items()},
-        selected=set(used),
-        topology=backups.topology(sources),
-    )
-    return plan_repair(draft, repair).replace(sources=planned_sources(used.values()))
+def _is_approved(_consequence: str) -> None:
+    """Stand in for the engine's question. The proposal has named all consequences."""
 
 
-def _describe_actions(plan: RestorePlan, repair: Repair) -> Iterator[str]:
-    if repair.damage is Damage.STOPPED:
-        stopped = [node.name for node in repair.nodes if node.condition is NodeCondition.STOPPED]
-        yield f"start k3s on {', '.join(stopped)}"
-
-    replacements = {machine.old_node: machine.name for machine in plan.machines}
-    for node in repair.lost:
-        if node.name not in replacements:
-            yield f"fence {node.name}, remove it from the cluster, and use the other nodes"
-        elif plan.request.replace_servers:
-            yield f"power off {node.name}, and replace it with a new machine of that name"
-        else:
-            yield f"fence {node.name}, and replace it with the spare machine {replacements[node.name]}"
-
-    if repair.damage is Damage.QUORUM and repair.server:
-        yield f"reset etcd on {repair.server.name}, from its own data"
-    if repair.kept_server:
-        yield "set the present datastore aside"
-    if plan.steps_of(RestoreDatastore):
-        yield "save the files on the workers, restore the datastore, and let the workers rejoin with their data"
-
-    for claim in repair.data.instance_claims:
-        yield f"let CloudNativePG replace the instance of {claim}"
-    for item in repair.data.sources:
-        yield f"restore {item.source}"
-
-
-def _describe_losses(repair: Repair, newest: dict[str, SelectedSource]) -> Iterator[str]:
-    def age_of(source: str) -> str:
-        return format_age((datetime.now(UTC) - newest[source].point.created).total_seconds())
-
-    if repair.damage is Damage.DATASTORE:
-        yield f"the changes to Kubernetes objects of the last {age_of(DATASTORE)}"
-    for item in repair.data.sources:
-        yield f"the changes to {item.source} of the last {age_of(item.source)}"
-    for name in repair.data.without_backup:
-        yield f"all data of {name}, which has no backup"
-
-
-def _describe_cost(backups: Backups, plan: RestorePlan) -> str:
-    if not (plan.machines and plan.request.replace_servers):
-        return ""
-
-    with ExitStack() as stack:
-        infrastructure = backups.context(plan, stack, restore_id="plan").shared(Infrastructure)
-        price = infrastructure.provider.hourly_price(infrastructure.desired, 0)
-
-    monthly = price.format(price.amount * _HOURS_PER_MONTH)
-    return f"at most {monthly} a month; a machine that is powered off costs as much until you delete it"
-
-
-def require_still_broken(backups: Backups, plan: RestorePlan) -> None:
-    """Look again once the user has agreed. A k3s server that runs gets a minute, because it may only be starting.
-
-    Raises:
-        PreflightFailed: the API server or a lost node is back.
-    """
-    repair = plan.survey.repair
-    if repair is None or plan.request.nodes:
-        return
-
-    lost = {node.name for node in repair.lost}
-
-    def find_returned() -> list[str]:
-        examined = _examine_again(backups, plan)
-        if _is_api_back(repair, examined):
-            return ["the API server"]
-        return [node.name for node in examined.nodes if node.name in lost and not node.is_lost]
-
-    with backups.reporter.task("looking at the nodes again"):
-        returned = poll(find_returned, seconds=_STARTING_SECONDS if repair.kept_server else 0, interval=5)
-
-    if returned:
-        raise PreflightFailed(f"{', '.join(returned)} is back, so nothing was changed", "run `drkit restore` again")
-
-
-def _examine_again(backups: Backups, plan: RestorePlan) -> ClusterState:
-    with ExitStack() as stack:
-        return examine_cluster(backups.config, backups.context(plan, stack).topology, stack)
-
-
-def _is_api_back(repair: Repair, examined: ClusterState) -> bool:
-    return examined.api is not None and repair.needs_api
-
-
-def find_recovered(backups: Backups, history: RestoreHistory) -> list[str]:
-    """Return what an interrupted repair would replace, although it has worked since. Such a repair is obsolete.
-
-    Once the repair has begun to change the datastore, what works may be its own result, and it has to be finished.
-    """
-    plan = history.plan
-    repair = plan.survey.repair
-    has_changed_datastore = any(isinstance(step, _CHANGE_DATASTORE) and step.id in history.steps for step in plan.steps)
-    if repair is None or plan.request.nodes or has_changed_datastore:
-        return []
-
-    replaced = {f"server-files/{node.name}": node.name for node in repair.lost}
-    if repair.needs_api:
-        replaced[DATASTORE] = "the API server"
-
-    # It may have failed again by now, but a backup has reached it in between.
-    started = restore_time(history.restore_id)
-    newest = _choose(backups, RestoreRequest(), _CLUSTER_KINDS, with_removed=True)
-    backed_up = [source for source, choice in newest.items() if started and choice.point.created > started]
-    if recovered := [replaced[source] for source in backed_up if source in replaced]:
-        return recovered
-
-    with backups.reporter.task("looking at the nodes"):
-        examined = _examine_again(backups, plan)
-
-    if _is_api_back(repair, examined):
-        return ["the API server"]
-
-    # A machine that only answers may be the replacement.
-    ready = {node.name for node in examined.nodes if node.condition is NodeCondition.READY}
-    return [node.name for node in repair.lost if node.name in ready]
-
-
-def run_repair(site: Site, backups: Backups, plan: RestorePlan, *, resumed: str = "") -> RestoreReport:
-    """Run the remaining steps of a new repair, or of the one with the id ``resumed``."""
-    if not resumed:
-        require_ready(backups, plan)
-
-    protection = partial(saving_workers, site) if plan.steps_of(RestoreDatastore) else nullcontext
-    with start_attempt(backups, REPAIR_JOURNALS, resumed=resumed) as attempt:
-        return attempt.execute(plan, protection)
-
-
-def find_unfinished_repair(config: Config) -> RestoreSummary | None:
-    """Return the last repair that was started on this machine, unless it has ended with a backup.
-
-    One that has changed nothing is not continued, nor an old one that has not reached the cluster: what it has found
-    may no longer be true.
-    """
-    repair = next(iter(read_previous(config, REPAIR_JOURNALS, strict=True)), None)
-    if repair is None or repair.restore_id == last_finished_repair(config).read():
+def _find_unfinished(site: Site) -> RestoreSummary | None:
+    """Return the last repair on this machine, if neither it nor its revert has finished."""
+    last = next(iter(read_previous(site.config, REPAIR_JOURNALS, strict=True)), None)
+    if last is None or last.removed:
         return None
 
-    is_recent = repair.last_active is not None and datetime.now(UTC) - repair.last_active < RESUME_PERIOD
-    has_removed_nodes = RemoveNodes.action in repair.completed_steps
-    has_set_datastore_aside = repair.plan.target == LIVE_TARGET and bool(repair.plan.machines)
-    has_begun = bool(repair.completed_steps) or has_set_datastore_aside
-
-    return repair if has_removed_nodes or (has_begun and is_recent) else None
+    return last if last.destroyed or not last.succeeded else None
 
 
-def last_finished_repair(config: Config) -> StateFile[str]:
-    """Return the record with its id."""
-    return StateFile(state.state_dir() / "repairs" / f"{slug(config.cluster.name)}.json", str, default="")
+def _continue(site: Site, request: RestoreRequest, unfinished: RestoreSummary, reporter: Reporter) -> _Due | None:
+    """Propose to continue an interrupted repair, or to give it up. None if other nodes have to come first."""
+    backups = open_backups(site, request, reporter)
+    history = read_restore(unfinished.path)
+    plan = history.plan.replace(request=history.plan.request.resumed_with(request))
+    proposal = describe_repair(backups, plan)
+
+    names_other_nodes = bool(request.nodes) and set(request.nodes) != set(plan.request.nodes)
+    is_recent = unfinished.last_active is not None and datetime.now(UTC) - unfinished.last_active < RESUME_PERIOD
+    reason = ""
+
+    with ExitStack() as stack, reporter.task("looking at the nodes"):
+        context = backups.continued(history, plan, stack)
+        if unfinished.destroyed:
+            reason = "its revert has begun"
+        elif has_replaced(context) and names_other_nodes:
+            return None
+        elif not has_replaced(context) and (names_other_nodes or not is_recent):
+            reason = "you have named other nodes" if names_other_nodes else "what it has found is outdated"
+        else:
+            try:
+                check_stakes(context)
+            except PlanIsObsolete as error:
+                reason = error.message
+
+    if reason:
+        action = f"give up the interrupted repair {history.restore_id}, and take back its changes: {reason}"
+        proposal = RepairProposal(nodes=(), actions=(action,))
+        return _Due(proposal, partial(_give_up, backups, unfinished, reason))
+
+    actions = (f"continue the interrupted repair {history.restore_id}", *proposal.actions)
+    return _Due(proposal.replace(actions=actions), partial(run.resume, site, request, _is_approved, reporter))
+
+
+def _give_up(backups: Backups, repair: RestoreSummary | None, reason: str) -> None:
+    """Revert a repair, if it has changed anything, and give the nodes that have recovered time to become ready."""
+    backups.reporter.note(f"giving up the repair: {reason}")
+
+    if repair and repair.has_changes:
+        revert(backups, read_restore(repair.path))
+    else:
+        topology = backups.topology(backups.archives(backups.select(RestoreRequest(), ["topology"]).chosen))
+        await_nodes(backups.config, topology)
+
+
+def _read_data_report(repair: RestoreReport) -> RestoreReport | None:
+    loads = _read_journal(REPAIR_JOURNALS, repair.restore).results_of(LoadedData)
+    histories = [_read_journal(LIVE_TARGET, loaded.undo) for loaded in loads if loaded.undo]
+
+    return next((build_report(history.plan, history) for history in histories), None)
+
+
+def _read_journal(directory: str, restore_id: str) -> RestoreHistory:
+    return read_restore(open_journal(directory, restore_id).path)

@@ -47,19 +47,19 @@ def save_sources(
         CannotSave: one of them could not be stored.
     """
     context = call.context
-    if not sources:
-        return
-
     assert context.site is not None  # noqa: S101 - only a context that checks a plan has none
-    descriptor = store_all(context.site, sources, context.reporter)
+    descriptor = store_all(context.site, sources, context.reporter) if sources else None
 
     names = tuple(source.name for source in sources)
-    saved = SavedEntry(point=descriptor.id, sources=names, node=node, is_carried_over=is_carried_over)
+    saved = SavedEntry(
+        point=descriptor.id if descriptor else "", sources=names, node=node, is_carried_over=is_carried_over
+    )
     call.record(saved)
     context.saves.append(saved)
-    context.reporter.note(f"{what} are saved in backup {descriptor.id}")
 
-    if is_carried_over:
+    if descriptor:
+        context.reporter.note(f"{what} are saved in backup {descriptor.id}")
+    if descriptor and is_carried_over:
         carry_over(context, descriptor)
 
 

@@ -26,7 +26,7 @@ from drkit.service.status.coverage import read_gaps
 from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.facts import StatusFacts
-from drkit.service.status.leftovers import check_leftover_databases, check_open_firewalls
+from drkit.service.status.leftovers import check_leftover_databases, check_node_leftovers, check_open_firewalls
 from drkit.service.status.live_cluster import read_live_cluster
 from drkit.service.status.points import describe_points, read_catalog_views
 from drkit.service.status.rehearsals import read_rehearsal_facts
@@ -131,7 +131,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         health=live_cluster.result().health,
         running_restores=list_running_restores(cluster),
         live_cluster=live_cluster.result().findings,
-        leftovers=(*open_firewalls.result(), *check_leftover_databases(cluster)),
+        leftovers=(*open_firewalls.result(), *check_leftover_databases(cluster), *check_node_leftovers(cluster)),
         # Whether it will stay that way.
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=None if config.is_remote_control else job_records.read_scheduler_facts(config),

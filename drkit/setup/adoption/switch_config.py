@@ -20,9 +20,8 @@ from drkit.cluster.kube.kubeconfig import API_SERVER_NAME, ApiAccess, load_kubec
 from drkit.cluster.kube.restore_record import read_restore_id
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
-from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import state
-from drkit.common.errors import DrkitError, NodeUnreachable
+from drkit.common.errors import DrkitError
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import join_host_port
 from drkit.config import loader
@@ -31,7 +30,13 @@ from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import Server, SshConfig
 from drkit.restore.cutover.fencing import MovedTraffic
-from drkit.restore.engine.new_machines import list_machines, write_host_keys
+from drkit.restore.engine.new_machines import (
+    adoption_directory,
+    as_setting,
+    install_key_on_spares,
+    list_machines,
+    write_host_keys,
+)
 from drkit.setup.adoption.moved_databases import follow_lost_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.target_lock import lock_target
@@ -83,33 +88,6 @@ def revert_config(file: Path, restore_id: str) -> bool:
 
     loader.update_config(file, changes)
     return True
-
-
-def install_key_on_spares(config: Config, history: RestoreHistory, ssh: SshConfig) -> None:
-    """Give drkit's key to machines that the owner has set up. The first backup reports those that are down."""
-    target = config.targets.get(history.plan.target)
-    if target and target.creates_machines:
-        return
-
-    for created in CreatedMachine.all_of(history).values():
-        node = connect_node(created.server.name, created.server.address, ssh)
-        if isinstance(node, SshNode):
-            with suppress(NodeUnreachable):
-                node.install_key()
-
-
-def as_setting(value: object, file: Path) -> object:
-    """Return a path as text, relative to ``drkit.yaml`` if it is below that directory. Leave other values alone."""
-    if not isinstance(value, Path):
-        return value
-    if value.is_relative_to(file.parent):
-        return str(value.relative_to(file.parent))
-    return str(value)
-
-
-def adoption_directory(file: Path, restore_id: str) -> Path:
-    """Return the directory for the host keys and the kubeconfig that a restore adds to a configuration."""
-    return file.parent / "restored" / f"{file.stem}-{restore_id}"
 
 
 def _previous_settings(file: Path, restore_id: str) -> StateFile[list[tuple[KeyPath, Any]]]:

@@ -40,7 +40,7 @@ from drkit.target.live_objects import LiveObjects, wait_for_deletions
 
 _RELEASE_SECONDS = 600.0
 _BINDING_PREFIXES = ("pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner")
-_RETAIN = {"spec": {"persistentVolumeReclaimPolicy": "Retain"}}
+RETAIN = {"spec": {"persistentVolumeReclaimPolicy": "Retain"}}
 
 
 class KeepData(Step):
@@ -103,7 +103,7 @@ class ReuseVolume(Step):
         """Retain the volume before any pod stops. A deleted claim goes with its last pod, and takes the data along."""
         api = admin_api(call)
         if self._would_be_deleted(api):
-            api.patch(self._volume_path, _RETAIN)
+            api.patch(self._volume_path, RETAIN)
         yield
 
     def _would_be_deleted(self, api: KubeApi) -> bool:
@@ -175,14 +175,14 @@ class RenewClaim(Step):
         old_volume = get_if_exists(api, old_path)
         is_static = old_volume is not None and not restorable.provisioner(old_volume)
 
-        patch_if_exists(api, old_path, _RETAIN)
+        patch_if_exists(api, old_path, RETAIN)
         self._delete_old_claim(api)
 
         if old_volume and is_static:
             self._move_volume(call, old_volume)
 
         if get_if_exists(api, claim_path(self.claim)) is None:
-            claim = _unbound(self.manifest, volume=self._moved_name if is_static else "")
+            claim = unbound_claim(self.manifest, volume=self._moved_name if is_static else "")
             api.apply(claim_path(self.claim), claim, dry_run=False)
 
         api.delete(old_path)
@@ -236,7 +236,7 @@ def claim_to_renew(claim: Object) -> Object:
     return {"metadata": metadata, "spec": claim["spec"]}
 
 
-def _unbound(claim: Object, *, volume: str) -> Object:
+def unbound_claim(claim: Object, *, volume: str) -> Object:
     """Return a claim without what Kubernetes has added to bind it. It asks for ``volume``, or else for a new one."""
     annotations = fields.strings(claim, "metadata", "annotations")
     metadata = {

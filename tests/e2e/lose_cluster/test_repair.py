@@ -146,12 +146,12 @@ def test_interrupted_repair_is_given_up_once_the_server_has_recovered(
     drop_in = "/etc/rancher/k3s/config.yaml.d/typo.yaml"
     server.run(f"systemctl stop k3s; install -D /dev/stdin {drop_in}", "datastore-endpoint: typo://\n")
     server.run("systemctl start --no-block k3s")
-    until(lambda: re.search("does not report a damaged datastore.*level=fatal", owner.run("restore", expect=16).err))
+    until(lambda: re.search("its datastore is intact.*level=fatal", owner.run("restore", expect=16).err))
 
     # The owner insists, and finds that cause only after the first step has failed.
     data = "/var/lib/rancher/k3s"
     server.run(f"mount --bind -o ro {data} {data}")
-    assert "drkit restore --resume" in owner.run("restore", "--confirm=k3s", "--allow-data-loss", expect=1).err
+    assert "drkit restore --resume" in owner.run("restore", "--confirm=k3s", "--roll-back-datastore", expect=1).err
     assert "you lose:" in owner.run("restore", expect=2).err
     server.run(f"umount {data}; rm {drop_in}; systemctl start k3s; {AWAIT_SHOP}")
 

@@ -23,7 +23,7 @@ from tests.support.restore.step_runner import ETCD, make_backups, make_config, m
 def execute(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Replace the vaults, the planner and the execution of the plan."""
     monkeypatch.setattr(run, "open_backups", lambda *_: make_backups())
-    monkeypatch.setattr(run, "plan_restore", lambda _, request, _survey: make_plan().replace(request=request))
+    monkeypatch.setattr(run, "plan_restore", lambda _, request, *_survey_and_way: make_plan().replace(request=request))
     monkeypatch.setattr(Attempt, "execute", mock := Mock())
     return mock
 

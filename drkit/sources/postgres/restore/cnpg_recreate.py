@@ -25,7 +25,16 @@ from pydantic import Json
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
+from drkit.cluster.kube.api import (
+    KubeApi,
+    Object,
+    Operation,
+    Resource,
+    force_deletion,
+    get_if_exists,
+    list_items,
+    perform_operation,
+)
 from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.cluster.workloads.claims import PREVIOUS_FILES_LABEL
@@ -405,10 +414,4 @@ def _orphan_secrets(cluster: Ref, secrets: Iterable[Object]) -> Iterator[Operati
 
 def _force_delete(kind: Resource, obj: Object) -> Iterator[Operation]:
     path = kind.object_path(fields.namespace(obj), fields.name(obj))
-    description = f"{kind.kind} {fields.qualified_name(obj)}"
-    uid = str(obj["metadata"].get("uid", ""))
-    yield Operation("delete", path, description, uid=uid)
-
-    if obj["metadata"].get("finalizers"):
-        # Finalizers would wait for controllers that are not running, or for a node that no longer exists.
-        yield Operation("patch", path, description, {"metadata": {"finalizers": None}}, uid)
+    return force_deletion(path, obj, f"{kind.kind} {fields.qualified_name(obj)}")
