@@ -99,7 +99,7 @@ class Backups:
 
     def _take(self, source: str, point_id: str) -> SelectedSource:
         point = self.catalog.find(point_id)
-        for entry in point.restorable_sources:
+        for entry in point.usable_sources:
             if entry.name == source:
                 return SelectedSource(entry, point)
 

@@ -69,7 +69,7 @@ def _describe_actions(plan: RestorePlan, repair: Repair, copied: set[str]) -> It
         yield "set the present datastore aside"
     if plan.steps_of(RestoreDatastore):
         origin = "copy" if DATASTORE in copied else "restore"
-        yield f"save the files on the other nodes, {origin} the datastore, and let them rejoin with their data"
+        yield f"save the files on the nodes that stay, {origin} the datastore, and let them rejoin with their data"
 
     for claim in repair.data.instance_claims:
         yield f"let CloudNativePG replace the instance of {claim}"

@@ -113,14 +113,12 @@ class Point:
 
     @property
     def restorable_sources(self) -> tuple[SourceEntry, ...]:
-        """The sources that a restore may choose by itself.
+        """The sources that a restore may choose by itself. A point that an undo has saved is used only by its id."""
+        return () if self.summary.before_undo else self.usable_sources
 
-        These are the complete sources, and the partial ones that a restore completes from older backups. A point that
-        an undo has saved has none, because it is restored only by its id.
-        """
-        if self.summary.before_undo:
-            return ()
-
+    @property
+    def usable_sources(self) -> tuple[SourceEntry, ...]:
+        """The complete sources, and the partial ones that a restore completes from older backups."""
         return tuple(source for source in self.stored_sources if source.ok or source.traits.usable_if_partial)
 
     def usable(self, entries: Iterable[SourceEntry]) -> list[SourceEntry]:

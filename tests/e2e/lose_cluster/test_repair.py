@@ -2,15 +2,23 @@
 
 import json
 import re
-from typing import Any
 
 import pytest
 
 from drkit.config.loader import load_config
-from tests.support.hollow.node_agent import PROVISIONER_LABEL, PROVISIONER_ROLE, STARTED_PODS, STORAGE
+from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
-from tests.support.hollow.servers import HollowNetwork, HollowServer
-from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, configure, kill_at
+from tests.support.hollow.repairs import (
+    ETCD_FILE,
+    NEW_APPLICATION,
+    READ_ORDERS,
+    await_not_ready,
+    images_of_shop,
+    repair,
+    start_shop,
+)
+from tests.support.hollow.servers import HollowNetwork
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, configure, deploy_shop, kill_at
 from tests.support.runbooks import guide
 from tests.support.site import Site
 from tests.support.waiting import until
@@ -19,10 +27,7 @@ __all__ = ["network", "owner"]
 
 pytestmark = pytest.mark.slow
 
-ONLY_CONTROL_PLANE = {**FIRST_SERVER, "node-taint": ["control-plane=true:NoSchedule"]}
-NEW_APPLICATION = SHOP.replace("shop", "blog")
-READ_ORDERS = f"cat {STORAGE}/*_shop_data/orders"
-ETCD_FILE = "/var/lib/rancher/k3s/server/db/etcd/member/snap/db"
+AWAIT_BLOG = AWAIT_SHOP.replace("shop", "blog")
 
 
 def test_worker_and_control_plane_are_replaced_one_after_the_other(owner: Site, network: HollowNetwork) -> None:
@@ -55,7 +60,7 @@ def test_worker_and_control_plane_are_replaced_one_after_the_other(owner: Site, 
     new_worker.run(f"echo later >>$(echo {STORAGE}/*_shop_data/orders)")
     server.run(f"k3s kubectl set image --namespace=shop deployment/web web=nginx:2; {AWAIT_SHOP}")
     server.run("k3s kubectl apply --filename=-", NEW_APPLICATION)
-    server.run(AWAIT_SHOP.replace("shop", "blog"))
+    server.run(AWAIT_BLOG)
     new_worker.run(f"cd {STORAGE}/*_blog_data; echo first >post")
     server.lose()
 
@@ -68,10 +73,47 @@ def test_worker_and_control_plane_are_replaced_one_after_the_other(owner: Site, 
     assert images_of_shop(new_server) == {"nginx:2"}
 
     new_server.run("k3s kubectl apply --filename=-", NEW_APPLICATION)
-    new_server.run(AWAIT_SHOP.replace("shop", "blog"))
+    new_server.run(AWAIT_BLOG)
     assert new_worker.run(f"cat {STARTED_PODS}/blog_web-* | sort --unique").split() == ["post"]
 
     assert load_config(owner.config).targets["new-cluster"].servers == []
+
+
+def test_only_node_keeps_what_is_newer_than_its_datastore(owner: Site, network: HollowNetwork) -> None:
+    server = network.boot("server")
+    server.start_k3s(FIRST_SERVER)
+    deploy_shop(owner, [server])
+    configure(owner, spares=[])
+    owner.run("backup")
+
+    server.run(f"k3s kubectl set image --namespace=shop deployment/web web=nginx:2; {AWAIT_SHOP}")
+    server.run("k3s kubectl apply --filename=-", NEW_APPLICATION)
+    server.run(f"{AWAIT_BLOG}; cd {STORAGE}/*_blog_data; echo first >post")
+    server.run(f"systemctl stop k3s; echo garbage >{ETCD_FILE}; systemctl start --no-block k3s")
+
+    repaired = owner.run("restore", "--confirm=k3s").err
+    assert "every application may be interrupted" in repaired
+    (saved,) = re.findall(r"are saved in backup (\S+)", repaired)
+    assert "volumes/blog/data" in owner.run("backups", "show", saved, "--json").out
+
+    server.run(AWAIT_SHOP)
+    assert images_of_shop(server) == {"nginx:2"}
+
+    server.run(f"rm {STARTED_PODS}/blog_web-*; k3s kubectl apply --filename=-; {AWAIT_BLOG}", NEW_APPLICATION)
+    assert server.run(f"cat {STARTED_PODS}/blog_web-* | sort --unique").split() == ["post"]
+
+    # Only a prune deletes the damaged datastore, once it is a week old and has a backup.
+    (previous,) = server.run("ls -d /var/lib/rancher/k3s/server-before-*").split()
+    assert f"left by a repair: server:{previous} (" in owner.run("status", "--json", expect=None).out
+    assert "deleted" not in owner.run("backups", "prune").err
+
+    (record,) = owner.path.glob("state/drkit/leftovers/nodes/*.json")
+    record.write_text(re.sub(r'"since": ?"\d{4}', '"since": "2000', record.read_text()))
+    (kept,) = re.findall(r"backup (\S+) has it", owner.run("backups", "prune").err)
+
+    assert server.run(f"ls -d {previous} 2>/dev/null || true") == ""
+    owner.run("extract", "--point", kept, "--output", str(owner.path / "previous"))
+    assert [file.read_text() for file in owner.path.glob("previous/**/snap/db")] == ["garbage\n"]
 
 
 @pytest.mark.hours
@@ -306,38 +348,3 @@ def test_repair_of_the_control_plane_is_killed_in_every_phase(owner: Site, netwo
     spare.run(AWAIT_SHOP)
     assert spare.objects("nodes").keys() == {"spare", "worker"}
     assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
-
-
-def start_shop(owner: Site, network: HollowNetwork) -> tuple[HollowServer, HollowServer]:
-    """Return a k3s server, and the worker that runs the shop."""
-    server = network.boot("server")
-    worker = network.boot("worker")
-    server.start_k3s(ONLY_CONTROL_PLANE)
-    server.run(PROVISIONER_ROLE)
-
-    joining = {"server": f"https://{server.address}:6443", "token": FIRST_SERVER["token"]}
-    worker.start_k3s({**joining, "node-label": [PROVISIONER_LABEL]}, "k3s-agent")
-
-    (owner.path / "kubeconfig").write_text(server.kubeconfig())
-    server.run("k3s kubectl apply --filename=-", SHOP)
-    server.run(AWAIT_SHOP)
-    worker.run(f"cd {STORAGE}/*_shop_data; cat >orders", ORDERS)
-
-    return server, worker
-
-
-def await_not_ready(server: HollowServer, lost: HollowServer) -> None:
-    server.run(f"k3s kubectl wait --for=condition=Ready=Unknown --timeout=180s node/{lost.name}")
-
-
-def repair(owner: Site, *options: str) -> dict[str, Any]:
-    result: dict[str, Any] = owner.run("restore", "--confirm=k3s", "--json", *options).json()
-
-    assert any("backed up as" in finding["message"] for finding in result["protection"])
-    return result
-
-
-def images_of_shop(server: HollowServer) -> set[str]:
-    pods = server.objects("pods --namespace=shop").values()
-
-    return {pod["spec"]["containers"][0]["image"] for pod in pods}

@@ -1,0 +1,130 @@
+"""A repair whose lost node is not lost, on hollow servers. No file may be lost, whenever that node answers again."""
+
+import re
+
+import pytest
+
+from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
+from tests.support.hollow.owner import network, owner
+from tests.support.hollow.repairs import READ_ORDERS, await_not_ready, repair, start_shop
+from tests.support.hollow.servers import HollowNetwork, HollowServer, run_script
+from tests.support.hollow.shop import AWAIT_SHOP, ORDERS, configure, kill_at
+from tests.support.site import Site
+
+__all__ = ["network", "owner"]
+
+pytestmark = pytest.mark.slow
+
+TEAR_DOWN = ("restore", "teardown", "--confirm=k3s")
+
+
+def add_order(node: HollowServer, order: str) -> None:
+    node.run(f"echo {order} >>$(echo {STORAGE}/*_shop_data/orders)")
+
+
+def cut_off(server: HollowServer, worker: HollowServer) -> None:
+    run_script(f"ip link set port{worker.pid} down")
+    await_not_ready(server, worker)
+
+
+def reconnect(worker: HollowServer) -> None:
+    run_script(f"ip link set port{worker.pid} up")
+
+
+def start_backed_up_shop(owner: Site, network: HollowNetwork) -> tuple[HollowServer, HollowServer, HollowServer]:
+    """Return the k3s server, the worker with an order that no backup has, and a spare."""
+    server, worker = start_shop(owner, network)
+    spare = network.boot("spare")
+    configure(owner, spares=[spare])
+    owner.run("backup")
+    add_order(worker, "later")
+
+    return server, worker, spare
+
+
+def test_worker_that_is_back_keeps_its_place_and_can_hand_its_files_on(owner: Site, network: HollowNetwork) -> None:
+    server, worker, spare = start_backed_up_shop(owner, network)
+
+    cut_off(server, worker)
+    kill_at(owner, "hold-pods")
+    reconnect(worker)
+
+    assert "worker has recovered" in owner.run("restore", "--plan").out
+    assert "nothing to repair" in owner.run("restore", "--confirm=k3s").out
+    server.run(AWAIT_SHOP)
+    assert server.objects("nodes").keys() == {"server", "worker"}
+    assert server.objects("validatingadmissionpolicies") == {}
+
+    # The spare is free again.
+    assert repair(owner, "--node=worker")["proposal"]["losses"] == []
+    server.run(AWAIT_SHOP)
+    assert spare.run(READ_ORDERS) == f"{ORDERS}later\n"
+    assert spare.run(f"cat {STARTED_PODS}/shop_web-* | sort --unique") == "orders\n"
+
+    add_order(spare, "last")
+    (saved,) = re.findall(r"are saved in backup (\S+)", owner.run(*TEAR_DOWN).err)
+    server.run(AWAIT_SHOP)
+    assert server.objects("nodes").keys() == {"server", "worker"}
+
+    owner.run("undo", "volumes/shop/data", "--point", saved, "--confirm=k3s")
+    assert worker.run(READ_ORDERS) == f"{ORDERS}later\nlast\n"
+
+
+@pytest.mark.hours
+def test_worker_that_is_back_after_its_removal_hands_its_files_on(owner: Site, network: HollowNetwork) -> None:
+    server, worker, spare = start_backed_up_shop(owner, network)
+
+    cut_off(server, worker)
+    kill_at(owner, "join spare")
+    reconnect(worker)
+    repair(owner)
+
+    server.run(AWAIT_SHOP)
+    assert spare.run(READ_ORDERS) == f"{ORDERS}later\n"
+    assert worker.run("systemctl is-enabled k3s-agent || true") == "disabled\n"
+
+
+@pytest.mark.hours
+def test_worker_that_is_back_after_its_repair_is_saved(owner: Site, network: HollowNetwork) -> None:
+    server, worker, spare = start_backed_up_shop(owner, network)
+
+    cut_off(server, worker)
+    repair(owner)
+    assert "the disk of the replaced node worker" in owner.run("status", "--json", expect=None).out
+
+    reconnect(worker)
+    (saved,) = re.findall(r"are saved in backup ([^\s;]+)", owner.run("backup").err)
+    assert "are saved" not in owner.run("backup").err
+
+    owner.run("undo", "volumes/shop/data", "--point", saved, "--confirm=k3s")
+    assert spare.run(READ_ORDERS) == f"{ORDERS}later\n"
+
+
+@pytest.mark.hours
+def test_working_server_hands_its_datastore_on(owner: Site, network: HollowNetwork) -> None:
+    server, worker, spare = start_backed_up_shop(owner, network)
+    server.run("k3s kubectl create configmap newer")
+
+    assert repair(owner, "--node=server")["proposal"]["losses"] == []
+    spare.run(AWAIT_SHOP)
+    assert "newer" in spare.objects("configmaps")
+
+    owner.run(*TEAR_DOWN)
+    server.run(AWAIT_SHOP)
+    assert server.objects("nodes").keys() == {"server", "worker"}
+    assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
+    owner.run("backup")
+
+
+@pytest.mark.hours
+def test_needless_rollback_of_the_datastore_is_taken_back(owner: Site, network: HollowNetwork) -> None:
+    server, _worker, _spare = start_backed_up_shop(owner, network)
+    server.run("k3s kubectl create configmap newer")
+
+    assert "nothing to repair" in owner.run("restore", "--confirm=k3s", "--allow-data-loss").out
+    repair(owner, "--roll-back-datastore")
+    assert "newer" not in server.objects("configmaps")
+
+    owner.run(*TEAR_DOWN)
+    server.run(AWAIT_SHOP)
+    assert "newer" in server.objects("configmaps")
