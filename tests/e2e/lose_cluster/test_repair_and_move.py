@@ -58,15 +58,15 @@ def test_one_of_three_servers_and_then_the_quorum(three_servers: World, probing:
         lost = node_of_primary(world)
         find_server(world, lost).power_off().wait_until_finished()
         world.kubectl("wait", "--for=condition=Ready=Unknown", "--timeout=180s", f"node/{lost}")
-        replace_servers(world, machine)
+        replace_servers(world, machine, [lost])
     assert not observed.two_primaries
 
     with probing(world, "quorum") as observed:
         survivor = node_of_primary(world)
-        for server in world.servers():
-            if server.name != survivor:
-                server.power_off().wait_until_finished()
-        replace_servers(world, machine)
+        others = [server for server in world.servers() if server.name != survivor]
+        for server in others:
+            server.power_off().wait_until_finished()
+        replace_servers(world, machine, [str(server.name) for server in others])
     assert not observed.two_primaries
 
 
@@ -75,8 +75,13 @@ def node_of_primary(world: World) -> str:
     return world.kubectl("-n", "postgres", "get", "pod", primary, "-o", "jsonpath={.spec.nodeName}")
 
 
-def replace_servers(world: World, machine: AdminMachine) -> None:
-    machine.type("drkit restore", [CONFIRM])
+def replace(machine: AdminMachine, *nodes: str) -> str:
+    """Name the nodes, because drkit would otherwise power them on."""
+    return machine.type(" ".join(["drkit restore", *(f"--node {node}" for node in nodes)]), [CONFIRM])
+
+
+def replace_servers(world: World, machine: AdminMachine, lost: list[str]) -> None:
+    replace(machine, *lost)
 
     delete_stopped_servers(world)
     world.kubectl("wait", "--for=condition=Ready", "--timeout=180s", "--all", "nodes")
@@ -90,7 +95,7 @@ def replace_worker(world: World, machine: AdminMachine) -> None:
     find_server(world, worker).power_off().wait_until_finished()
     world.kubectl("wait", "--for=condition=Ready=Unknown", "--timeout=180s", f"node/{worker}")
 
-    assert f"power off {worker}, and replace it" in machine.type("drkit restore", [CONFIRM])
+    assert f"power off {worker}, and replace it" in replace(machine, worker)
     assert "a.png" in world.in_wiki("cat /tmp/seen-at-start")
     world.assert_nothing_is_lost()
     await_instances(world, 2)
@@ -109,7 +114,7 @@ def replace_control_plane(world: World, machine: AdminMachine) -> None:
     lost = find_server(world, "server-1")
     lost.power_off().wait_until_finished()
 
-    machine.type("drkit restore", [CONFIRM])
+    replace(machine, "server-1")
 
     assert private_addresses(find_server(world, "server-1")) == private_addresses(lost)
     delete_stopped_servers(world)

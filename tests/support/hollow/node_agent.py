@@ -68,6 +68,8 @@ class HollowKubelet:
             self._register()
             self._is_registered = True
 
+        node = self._get(f"/api/v1/nodes/{self._node.name}")
+        was_missed = any(condition["status"] == "Unknown" for condition in node["status"].get("conditions", ()))
         self._report_node_status()
 
         if self._admin is not None:
@@ -77,7 +79,7 @@ class HollowKubelet:
 
         pods = self._get(f"/api/v1/pods?fieldSelector=spec.nodeName={self._node.name}")["items"]
         for pod in pods:
-            self._sync_pod(pod)
+            self._sync_pod(pod, was_missed=was_missed)
 
         for uid in self._sandboxes.keys() - {pod["metadata"]["uid"] for pod in pods}:
             self._stop_sandbox(uid)
@@ -103,7 +105,7 @@ class HollowKubelet:
         }
         self._kube.patch(f"/api/v1/nodes/{self._node.name}/status", {"status": status})
 
-    def _sync_pod(self, pod: Object) -> None:
+    def _sync_pod(self, pod: Object, *, was_missed: bool) -> None:
         metadata = pod["metadata"]
         path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
 
@@ -115,6 +117,8 @@ class HollowKubelet:
             _start_process(pod)
             _record_containers(pod)
             self._kube.patch(f"{path}/status", {"status": _status_after_start(pod) | self._ensure_sandbox(pod)})
+        elif was_missed and pod["status"]["phase"] == "Running":  # the node controller has marked it as not ready
+            self._kube.patch(f"{path}/status", {"status": _status_after_start(pod)})
 
     def _ensure_sandbox(self, pod: Object) -> Object:
         """Return what a sandbox adds to the pod's status; nothing for a pod that gets none."""
