@@ -18,6 +18,7 @@ import requests
 
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.common import state
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import ProcessOutput
 from drkit.sources.k3s.datastore.damage import find_damage
@@ -25,6 +26,9 @@ from drkit_lab import packages
 from drkit_lab.ports import free_port
 from tests.support.k3s import kine_database
 from tests.support.waiting import until
+
+SHARED_CACHE = state.cache_dir().parent
+"""A fixture gives the contract tests an empty cache, into which etcd would be downloaded in every run."""
 
 PAGE = 4096
 KEY = b"/registry/x/0030"
@@ -72,7 +76,9 @@ def running_etcd(data: Path) -> Iterator[Callable[[bytes], None] | None]:
             return session.get(f"{client}/health", timeout=60).ok
         return False
 
-    argv = [str(packages.ensure_etcd()["etcd"]), *options]
+    with state.redirected("XDG_CACHE_HOME", SHARED_CACHE):
+        argv = [str(packages.ensure_etcd()["etcd"]), *options]
+
     with subprocess.Popen(argv, stderr=subprocess.DEVNULL) as etcd, requests.Session() as session:
         session.trust_env = False
         try:
