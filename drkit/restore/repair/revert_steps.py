@@ -214,7 +214,11 @@ class RestoreSettings(_RevertStep):
 
     def run(self, call: StepCall) -> None:
         assert call.context.site is not None  # noqa: S101 - only a context that checks a plan has none
-        loader.update_config(move_to_disk(call.context.site.file), dict(self.settings))
+        file = move_to_disk(call.context.site.file)
+        loader.update_config(file, dict(self.settings))
+
+        # An earlier node may get its address back from its replacement, and has another host key.
+        call.context.config = loader.load_config(file)
 
 
 class RebindClaim(_RevertStep):

@@ -105,7 +105,7 @@ class HollowKubelet:
         }
         self._kube.patch(f"/api/v1/nodes/{self._node.name}/status", {"status": status})
 
-    def _sync_pod(self, pod: Object, *, was_missed: bool) -> None:
+    def _sync_pod(self, pod: Object, *, was_missed: bool = False) -> None:
         metadata = pod["metadata"]
         path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
 
