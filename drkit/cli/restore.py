@@ -342,6 +342,6 @@ def teardown(
 
     print_lines(f"{resource.kind} {resource.name}: {resource.outcome}" for resource in result.resources)
     if repair:
-        print_line(f"the repair {result.restore} is taken back")
+        print_line(f"the repair {result.restore} is taken back; now run: drkit backup")
     else:
         print_line(f"restore {result.restore} to {to}: {'destroyed' if result.resources else 'nothing to remove'}")

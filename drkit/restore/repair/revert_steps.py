@@ -157,15 +157,17 @@ class _NewerData(Stake):
         save_sources(call, "the files from after the repair", volumes, node=_AFTER_REPAIR)
 
     def _is_unsaved(self, context: RestoreContext) -> bool:
-        has_run_pods = any(has_started(context, action) for action in _LET_PODS_RUN)
-
-        return has_run_pods and not any(saved.node == _AFTER_REPAIR for saved in context.saves)
+        return _has_run_pods(context) and not any(saved.node == _AFTER_REPAIR for saved in context.saves)
 
 
 _AFTER_REPAIR: Final = "(replacements)"
 """Stands for a node's name in the journal."""
 _LET_PODS_RUN: Final = (StartK3sServer.action, JoinCluster.action, "restart")
 NEWER_DATA = _NewerData()
+
+
+def _has_run_pods(context: RestoreContext) -> bool:
+    return any(has_started(context, action) for action in _LET_PODS_RUN)
 
 
 def _new_nodes(context: RestoreContext) -> list[Node]:
@@ -420,6 +422,10 @@ class StartOldNodes(_RevertStep):
 
         if poll(lambda: look_at(cluster, node).is_readable, seconds=seconds, interval=2):
             install_k3s.enable_k3s(living_node(call, node), node.role)
+        elif _has_run_pods(call.context):
+            raise RestoreFailed(
+                f"{node.name} does not answer", "start it, and run again: drkit restore teardown", explains_resume=True
+            )
         else:
             call.warn(
                 f"{node.name} does not answer; once it does, run there: systemctl enable --now {UNITS[node.role]}"
