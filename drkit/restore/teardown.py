@@ -7,6 +7,7 @@ first, which shows the effect and can be reverted.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from datetime import UTC, datetime
 from ipaddress import ip_address
 
 from drkit.cluster import health_urls
@@ -23,6 +24,7 @@ from drkit.restore.engine.previous_runs import find_destroyable, read_previous, 
 from drkit.restore.engine.request_checks import get_target
 from drkit.restore.engine.revert import check_revert, revert
 from drkit.sources.kinds import kind_of
+from drkit.steps.leftovers import KEPT_FOR
 from drkit.steps.policies import Operation
 from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
@@ -98,7 +100,12 @@ def find_revertible_repair(config: Config, target: str) -> RestoreSummary | None
     is_superseded = any(run.plan.machines and not run.plan.request.temporary for run in later)
     is_meant = not target or (target == repair.plan.target and not (repair.succeeded or repair.removed))
 
-    return repair if is_meant and not is_superseded else None
+    # A prune deletes what the repair has set aside.
+    is_too_old = (
+        repair.succeeded and repair.last_active is not None and datetime.now(UTC) - repair.last_active > KEPT_FOR
+    )
+
+    return repair if is_meant and not (is_superseded or is_too_old) else None
 
 
 def revert_repair(site: Site, repair: RestoreSummary, confirm: Confirm, reporter: Reporter) -> DestroyedRestore:

@@ -1,6 +1,6 @@
 """This setup's record of what repairs have set aside on nodes. The status reads it, and only a prune deletes them."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from pydantic import Field
 
@@ -9,6 +9,8 @@ from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.steps.repair import DataDirectory, ExaminedNode
 from drkit.vault.points.archive_names import slug
+
+KEPT_FOR = timedelta(days=7)
 
 
 class Leftover(Value):

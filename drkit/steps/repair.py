@@ -169,10 +169,10 @@ class Repair(Value):
 
     @property
     def copied_dumps(self) -> list[str]:
-        """The databases that are dumped once more, because CloudNativePG loses its last instances while they work."""
-        are_working = all(node.name in self.working for node in self.lost)
+        """What selects the databases that are dumped once more, because their last instances still work."""
+        are_working = all(node.name in self.working and node.is_readable for node in self.lost)
 
-        return [item.source for item in self.data.sources if item.location.cluster and are_working]
+        return [item.selector for item in self.data.sources if item.location.cluster and are_working]
 
 
 def spare_command(address: str = "ADDRESS") -> str:

@@ -10,6 +10,7 @@ from drkit.restore.engine.attempt import start_attempt
 from drkit.restore.engine.open_backups import Backups
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import RestoreHistory
+from drkit.steps.results import StepMessage
 
 
 def check_revert(backups: Backups, history: RestoreHistory) -> None:
@@ -21,4 +22,11 @@ def check_revert(backups: Backups, history: RestoreHistory) -> None:
 def revert(backups: Backups, history: RestoreHistory) -> RestoreHistory:
     """Take back all recorded changes, and return the journal with the results. The restore can then not be resumed."""
     with start_attempt(backups, history.plan.journal_directory, resumed=history.restore_id, reverts=True) as attempt:
-        return attempt.revert()
+        reverted = attempt.revert()
+
+    # A revert has no report.
+    for entry in reverted.entries[len(history.entries) :]:
+        if isinstance(entry, StepMessage) and entry.message_type == "warning":
+            backups.reporter.warn(str(entry.value))
+
+    return reverted

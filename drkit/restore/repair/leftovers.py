@@ -21,9 +21,8 @@ from drkit.restore.repair.examine import look_at
 from drkit.restore.repair.living_nodes import repair_of
 from drkit.restore.workloads.node_data import find_directories, open_directories
 from drkit.restore.workloads.save_sources import store_all
-from drkit.sources.postgres.leftover_record import KEPT_UNUSED
 from drkit.steps.base import RestoreContext
-from drkit.steps.leftovers import Leftover, add_leftover, forget_leftover, node_leftovers
+from drkit.steps.leftovers import KEPT_FOR, Leftover, add_leftover, forget_leftover, node_leftovers
 from drkit.steps.repair import DataDirectory, ExaminedNode, NodeAccess
 from drkit.target.machines import TargetMachines, connect_examined
 from drkit.vault.site import Site
@@ -40,7 +39,8 @@ _FIND_NEWER_SCRIPT = 'since=$1; shift; find "$@" -newerct "@$since" -print -quit
 
 def record_replaced_node(context: RestoreContext, node: ExaminedNode) -> None:
     """Record the disk of a lost node, unless the machine was reinstalled."""
-    is_spare = node.address in context.shared(TargetMachines).addresses() and not context.target.creates_machines
+    has_lost_address = node.address in context.shared(TargetMachines).addresses()
+    is_spare = has_lost_address and not context.target.creates_machines
     if is_spare or node.access is NodeAccess.BLANK:
         return
 
@@ -51,7 +51,8 @@ def record_replaced_node(context: RestoreContext, node: ExaminedNode) -> None:
         source.name: source.size for point in reversed(context.catalog.points) for source in point.sources if source.ok
     }
 
-    leftover = Leftover(node=node, directories=directories, size=sum(sizes.get(name, 0) for name in names))
+    reachable = node.replace(address="") if has_lost_address else node
+    leftover = Leftover(node=reachable, directories=directories, size=sum(sizes.get(name, 0) for name in names))
     add_leftover(context.config.cluster.name, leftover)
 
 
@@ -108,7 +109,7 @@ def expire_leftovers(site: Site, now: datetime, reporter: Reporter, *, plan: boo
 
     for leftover in node_leftovers(cluster.name).read():
         age = now - leftover.since
-        if age < KEPT_UNUSED:
+        if age < KEPT_FOR:
             continue
 
         if plan:
@@ -122,8 +123,8 @@ def expire_leftovers(site: Site, now: datetime, reporter: Reporter, *, plan: boo
 
 def _answers(cluster: ClusterConfig, leftover: Leftover) -> bool:
     """Return whether the machine can be read. The address of a replaced node may lead to its replacement by now."""
-    in_use = {node.address for node in (*cluster.servers, *cluster.agents)}
-    has_own_address = bool(leftover.path) or leftover.node.address not in in_use
+    unusable = {"", *(node.address for node in (*cluster.servers, *cluster.agents))}
+    has_own_address = bool(leftover.path) or leftover.node.address not in unusable
 
     return has_own_address and look_at(cluster, leftover.node).is_readable
 

@@ -1,6 +1,6 @@
 """How the steps of a repair reach what was there before it. Each function that can change something needs a stake."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final
 
@@ -17,11 +17,15 @@ from drkit.cluster.kube.resources import NODES, PODS, SECRETS
 from drkit.cluster.nodes.base import Node
 from drkit.common.errors import RestoreFailed
 from drkit.common.waiting import NotReady, wait_for
+from drkit.config.model import Config
 from drkit.restore.rebuild import install_k3s
 from drkit.restore.rebuild.datastore import set_datastore_aside
 from drkit.restore.rebuild.node_setups import NodeSetups
 from drkit.restore.workloads.node_data import find_directories, open_directories
+from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.k3s.config_editor import K3sConfigEditor
+from drkit.sources.kinds import discover_sources
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.disk import measure_bytes
 from drkit.sources.volumes.source import OpenedVolume
@@ -31,6 +35,7 @@ from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.repair import ExaminedNode, Repair
 from drkit.steps.stakes import require_stake
 from drkit.target.machines import TargetMachines
+from drkit.vault.points.applications import is_among
 
 _ATTACHMENTS: Final = "/apis/storage.k8s.io/v1/volumeattachments"
 
@@ -62,6 +67,14 @@ def open_volumes(context: RestoreContext, node: Node) -> list[OpenedVolume]:
     ]
 
     return open_directories(context.config, node, find_directories(node, known))
+
+
+def discover_dumps(config: Config, selectors: Collection[str]) -> list[Source]:
+    """Return what the selectors name now, also a database that is newer than the backup, and each server's roles."""
+    roles = [selector.replace("database/", "globals/", 1).rstrip("/") for selector in selectors]
+    sources = discover_sources(start_discovery(config))
+
+    return [source for source in sources if is_among(source.name, [*selectors, *roles])]
 
 
 def set_aside(call: StepCall, server: ExaminedNode) -> None:

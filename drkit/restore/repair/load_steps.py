@@ -23,6 +23,7 @@ from drkit.restore.engine.new_machines import (
     write_host_keys,
 )
 from drkit.restore.engine.previous_runs import read_previous
+from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.repair.living_nodes import repair_of
 from drkit.restore.repair.lost_data import describe_orphaned_rows
 from drkit.restore.repair.revert_steps import RestoreSettings, awaited_data
@@ -174,9 +175,12 @@ class LoadLostData(Step):
             resume(site, request.replace(target=LIVE_TARGET), lambda _: None, context.reporter)
             return
 
+        dumps = [name for saved in context.saves if saved.is_carried_over for name in saved.sources]
+        newer = {*dumps, *(item.source for item in loads)} - {DATASTORE}
+
         request = request.replace(
             only=tuple(dict.fromkeys(item.selector for item in loads)),
-            take=tuple((item.source, rescued[item.source]) for item in loads if item.source in rescued),
+            take=tuple((source, point) for source, point in rescued.items() if source in newer),
             new_nodes=tuple(machine.name for machine in context.plan.machines),
         )
         undo(site, request, approve=lambda _: None, reporter=context.reporter)  # the user has approved the repair

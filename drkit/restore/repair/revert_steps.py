@@ -25,6 +25,7 @@ from drkit.restore.rebuild.node_steps import JoinCluster, RestoreDatastore, Star
 from drkit.restore.repair.examine import BOOT_SECONDS, await_nodes, has_working_api, look_at
 from drkit.restore.repair.living_nodes import (
     check_deleted,
+    discover_dumps,
     has_started,
     living_node,
     open_volumes,
@@ -36,9 +37,8 @@ from drkit.restore.repair.living_nodes import (
 )
 from drkit.restore.workloads.node_data import stop_node
 from drkit.restore.workloads.save_sources import save_sources
-from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.k3s.config_editor import K3sConfigEditor
-from drkit.sources.kinds import allow_writes, discover_named
+from drkit.sources.kinds import allow_writes
 from drkit.sources.volumes.steps import claim_path
 from drkit.sources.volumes.surviving_steps import RETAIN, unbound_claim
 from drkit.steps.base import RestoreContext, Stake, Step, StepCall, StepCategory
@@ -414,7 +414,7 @@ class StartOldNodes(_RevertStep):
 
         await_nodes(context.config, context.topology)
         if dumps := repair.copied_dumps:
-            allow_writes(discover_named(start_discovery(context.config), dumps))
+            allow_writes(discover_dumps(context.config, dumps))
 
     def _start(self, call: StepCall, node: ExaminedNode) -> None:
         cluster = call.context.config.cluster

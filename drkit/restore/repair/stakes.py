@@ -10,12 +10,11 @@ from drkit.common.clock import SystemClock
 from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.rebuild.node_steps import RestoreDatastore
 from drkit.restore.repair.examine import has_working_api, look_at
-from drkit.restore.repair.living_nodes import has_started, living_node, open_volumes, repair_of
+from drkit.restore.repair.living_nodes import discover_dumps, has_started, living_node, open_volumes, repair_of
 from drkit.restore.repair.revert_steps import record_fence
 from drkit.restore.workloads.node_data import stop_node
 from drkit.restore.workloads.save_sources import CannotSave, save_sources
-from drkit.sources.interfaces.source_discovery import start_discovery
-from drkit.sources.kinds import discover_named, stop_writes
+from drkit.sources.kinds import stop_writes
 from drkit.steps.base import RestoreContext, Stake, StepCall
 from drkit.steps.repair import ExaminedNode, NodeAccess, NodeCondition, Repair
 from drkit.steps.request import RestoreRequest
@@ -23,6 +22,7 @@ from drkit.steps.restore_summaries import restore_time
 from drkit.steps.stakes import PlanIsObsolete
 from drkit.target.admin_api import AdminApi, admin_api
 from drkit.target.infrastructure import Infrastructure
+from drkit.vault.points.applications import is_among
 
 
 def has_replaced(context: RestoreContext) -> bool:
@@ -38,12 +38,9 @@ def copied_sources(repair: Repair, request: RestoreRequest) -> set[str]:
     readable = {node.name for node in repair.lost if node.is_readable}
     copied = {f"volumes/{directory.claim}" for directory in repair.directories if directory.node in readable}
     copied |= {item.source for item in repair.data.sources if item.volumes and copied.issuperset(item.volumes)}
+    copied |= {item.source for item in repair.data.sources if item.selector in repair.copied_dumps}
 
-    return copied | _final_dumps(repair)
-
-
-def _final_dumps(repair: Repair) -> set[str]:
-    return {*repair.copied_dumps, *([DATASTORE] if repair.copies_datastore else [])}
+    return copied | {DATASTORE} if repair.copies_datastore else copied
 
 
 class _LostNodes(Stake):
@@ -110,13 +107,14 @@ class _LostNodes(Stake):
         if is_running and context.site and (volumes := open_volumes(context, living_node(call, node))):
             create_point(context.site, volumes, SystemClock(), context.reporter, before_undo=True)
 
-        names = _final_dumps(repair_of(context))
-        if all(any(name in saved.sources for saved in context.saves) for name in names):
+        repair = repair_of(context)
+        selectors = [*repair.copied_dumps, *([DATASTORE] if repair.copies_datastore else [])]
+        if not selectors or any(saved.is_carried_over for saved in context.saves):
             return
 
-        dumps = discover_named(start_discovery(context.config), names) if is_running else []
-        if missing := names - {source.name for source in dumps}:
-            raise PlanIsObsolete(f"{', '.join(sorted(missing))} can no longer be copied")
+        dumps = discover_dumps(context.config, selectors) if is_running else []
+        if missing := [name for name in selectors if not any(is_among(dump.name, [name]) for dump in dumps)]:
+            raise PlanIsObsolete(f"{missing[0]} can no longer be copied")
 
         with stop_writes(dumps):
             save_sources(call, "the last changes to its databases", dumps, is_carried_over=True)

@@ -13,7 +13,7 @@ from drkit.common.text_format import format_size, join_truncated
 from drkit.config.model import Config
 from drkit.service.status.findings import note, risk
 from drkit.sources.postgres.leftover_record import KEPT_UNUSED, leftover_record
-from drkit.steps.leftovers import node_leftovers
+from drkit.steps.leftovers import KEPT_FOR, node_leftovers
 
 _MAX_NAMES = 2
 
@@ -62,7 +62,7 @@ def check_node_leftovers(cluster: str) -> Iterator[Finding]:
     """Yield a note about each directory and each disk that a repair has left."""
     for leftover in node_leftovers(cluster).read():
         if leftover.path:
-            hint = f"drkit backups prune  # saves and deletes it after {KEPT_UNUSED.days} days"
+            hint = f"drkit backups prune  # saves and deletes it after {KEPT_FOR.days} days"
         elif leftover.point:
             hint = f"drkit backups show {leftover.point}  # has its files, so you can delete the machine"
         else:
