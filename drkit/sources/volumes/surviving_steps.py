@@ -25,6 +25,7 @@ from drkit.cluster.workloads.pod_specs import controller_identity
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.apply_object import RESERVE_FOR_CLAIM
 from drkit.sources.objects.restore.selection import NO_NAMESPACE
 from drkit.sources.volumes.claim_access import ClaimAccess
@@ -39,7 +40,7 @@ from drkit.target.live_objects import LiveObjects, wait_for_deletions
 
 _RELEASE_SECONDS = 600.0
 _BINDING_PREFIXES = ("pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner")
-_RETAIN = {"spec": {"persistentVolumeReclaimPolicy": "Retain"}}
+RETAIN = {"spec": {"persistentVolumeReclaimPolicy": "Retain"}}
 
 
 class KeepData(Step):
@@ -71,6 +72,7 @@ class ReuseVolume(Step):
     action = "reuse-volume"
     title = "give {claim} its volume {volume} again"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     claim: Ref
     volume: str
@@ -101,7 +103,7 @@ class ReuseVolume(Step):
         """Retain the volume before any pod stops. A deleted claim goes with its last pod, and takes the data along."""
         api = admin_api(call)
         if self._would_be_deleted(api):
-            api.patch(self._volume_path, _RETAIN)
+            api.patch(self._volume_path, RETAIN)
         yield
 
     def _would_be_deleted(self, api: KubeApi) -> bool:
@@ -154,6 +156,7 @@ class RenewClaim(Step):
 
     action = "renew-claim"
     title = "give {claim} a new volume: its old one is on a node that the cluster no longer has"
+    stakes = (LIVE_DATA,)
 
     claim: Ref
     manifest: Object
@@ -172,14 +175,14 @@ class RenewClaim(Step):
         old_volume = get_if_exists(api, old_path)
         is_static = old_volume is not None and not restorable.provisioner(old_volume)
 
-        patch_if_exists(api, old_path, _RETAIN)
+        patch_if_exists(api, old_path, RETAIN)
         self._delete_old_claim(api)
 
         if old_volume and is_static:
             self._move_volume(call, old_volume)
 
         if get_if_exists(api, claim_path(self.claim)) is None:
-            claim = _unbound(self.manifest, volume=self._moved_name if is_static else "")
+            claim = unbound_claim(self.manifest, volume=self._moved_name if is_static else "")
             api.apply(claim_path(self.claim), claim, dry_run=False)
 
         api.delete(old_path)
@@ -233,7 +236,7 @@ def claim_to_renew(claim: Object) -> Object:
     return {"metadata": metadata, "spec": claim["spec"]}
 
 
-def _unbound(claim: Object, *, volume: str) -> Object:
+def unbound_claim(claim: Object, *, volume: str) -> Object:
     """Return a claim without what Kubernetes has added to bind it. It asks for ``volume``, or else for a new one."""
     annotations = fields.strings(claim, "metadata", "annotations")
     metadata = {

@@ -45,7 +45,7 @@ from drkit.target.providers.base import (
 )
 from drkit.target.providers.hetzner import firewall_rules, old_servers, project
 from drkit.target.providers.hetzner.shared_resources import describe_network
-from drkit.target.providers.hetzner.ssh_firewall import with_ssh_firewall
+from drkit.target.providers.hetzner.ssh_firewall import with_ssh_firewall, without_ssh_firewalls
 from drkit.target.providers.plugins import default_balancer, find_plugin
 
 _log = logging.getLogger(__name__)
@@ -413,14 +413,14 @@ class _ResourcePlanner:
         addresses = self._node_addresses(node) if node else self._machine_addresses(old_name)
 
         for server in self._recorded("servers"):
-            if server["name"] == old_name:
+            if _planned_name(server) == old_name:
                 return server
 
         # Nodes report their own addresses. A compromised node could report those of another node to get its firewall
         # rules, so a Hetzner server that has a node's name is never matched by address.
         node_names = {other["name"] for other in self._old_nodes}
         for server in self._recorded("servers"):
-            if server["name"] not in node_names and addresses & project.resource_addresses(server):
+            if _planned_name(server) not in node_names and addresses & project.resource_addresses(server):
                 return server
 
         return {}
@@ -448,7 +448,7 @@ class _ResourcePlanner:
                 if old_name := self._replaced_nodes.get(member.name):
                     addresses[old_name] = frozenset(self._machine_addresses(old_name))
 
-        ids = {str(server["name"]): server["id"] for server in self._recorded("servers")}
+        ids = {_planned_name(server): server["id"] for server in self._recorded("servers")}
         return old_servers.select_old_servers(addresses, ids)
 
     def _old_resources(self) -> Iterable[OldResource]:
@@ -468,7 +468,7 @@ class _ResourcePlanner:
         location = self._target.location or project.server_location(old_server) or defaults.location
 
         inherited_labels = naming.without_drkit_labels(old_server.get("labels") or {})
-        old_public_addresses = project.resource_addresses({"public_net": old_server.get("public_net")})
+        old_public_addresses = project.public_addresses(old_server)
         facts = self._machine_facts.get(self._old_name(machine.name), {})
         users = {self._target.ssh.user or "", facts.get("host", {}).get("ssh_user", "")}
 
@@ -653,13 +653,20 @@ class _ResourcePlanner:
     # Helpers of all parts.
 
     def _recorded(self, collection: str) -> Sequence[Raw]:
-        return self._hetzner_resources.get(collection, ())
+        resources = self._hetzner_resources.get(collection, ())
+
+        # An earlier version of drkit has recorded its own firewalls for SSH among the user's.
+        return without_ssh_firewalls(resources) if collection == "firewalls" else resources
 
     def _machines_with_role(self, role: str) -> list[_Machine]:
         return [machine for machine in self._machines if machine.role == role]
 
     def _config_error(self, key: str, expected: str) -> ConfigurationError:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
+
+
+def _planned_name(server: Raw) -> str:
+    return naming.planned_name(server["name"], server.get("labels") or {})
 
 
 def _size_of(server: Raw) -> MachineSize | None:

@@ -39,6 +39,7 @@ from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget, source_matches, source_names
 from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.workload_start import find_obstacle, starts_empty
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.objects.restore.cnpg_objects import recreated_clusters
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
@@ -46,6 +47,7 @@ from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails, PodServer
 from drkit.sources.postgres.dsn_databases import read_dsn, remote_hosts
 from drkit.sources.postgres.leftover_databases import read_usage
+from drkit.sources.postgres.leftover_marks import setup_ids
 from drkit.sources.postgres.leftover_record import KEPT_UNUSED, LeftoverDatabase, leftover_record
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import live_clients, load_and_verify
@@ -93,6 +95,8 @@ class StartedServer(StepResult):
 
 class _ServerStep(Step):
     """A step that works on a PostgreSQL server."""
+
+    stakes = (LIVE_DATA,)
 
     cluster: Ref | None = None
     """The CloudNativePG cluster or the workload; None for a server that is reached through a connection string."""
@@ -191,7 +195,13 @@ class DatabaseStep(_ServerStep):
             swaps = "pg_cron" not in DumpDetails.of(call.source).versions.extensions
         destination = self.destination(call, self.database)
 
-        return TargetDatabase(destination, call.source, swaps=swaps, keeps_properties=bool(request.new_name))
+        return TargetDatabase(
+            destination,
+            call.source,
+            swaps=swaps,
+            keeps_properties=bool(request.new_name),
+            setup_ids=setup_ids(call.context.config),
+        )
 
 
 class CreatedDatabase(StepResult):
