@@ -20,7 +20,6 @@ from tests.histories.owner import DEAD_ENDS, Owner
 from tests.histories.rig.machines import Fault, Machine
 from tests.histories.rig.wrong_diagnosis import falsify_diagnosis
 from tests.histories.traffic import Traffic
-from tests.support.hints import find_command, options_of
 from tests.support.waiting import until
 
 _GATE = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/drkit-gate"
@@ -190,7 +189,6 @@ class Recovery:
     def _ask_and_confirm(self, words: Words, trigger: _StepTrigger) -> tuple[int, str]:
         """Return the exit status, and the output with the question. Only a repair prints that if it is confirmed."""
         asks_first = words.verb == "restore teardown" or ("--move" in words and "--resume" not in words)
-        words = _for_this_release(words)
         status, output = self._owner.execute(words, kill=trigger, confirms=not asks_first)
 
         if asks_first and status > 0 and "--confirm" in output:
@@ -338,14 +336,6 @@ def _resumed(words: Words, *, always: bool = False) -> Words:
     kept = [word for word in words.words if not word.startswith("--mode=")]  # the interrupted plan has it
 
     return Words((*kept, "--resume")) if needs_option else words
-
-
-def _for_this_release(words: Words) -> Words:
-    known = options_of(find_command(words.words)[0])
-    earlier = {"--move": (), ROLL_BACK: ("--allow-data-loss",)}
-    return Words(
-        tuple(new for word in words.words for new in ((word,) if word in known else earlier.get(word, (word,))))
-    )
 
 
 def _wait_at_most(condition: Callable[[], object], seconds: float) -> bool:
