@@ -165,6 +165,8 @@ class Recovery:
         is_one_cluster = has_api and "--to" not in words
         served = self._served() if is_one_cluster else self.traffic.serving(self._earlier_members)
 
+        placement = {name: self.traffic.serving([machine]) for name, machine in self._cluster.members.items()}
+
         trigger = _StepTrigger(owner.home, interruption)
         prepare = partial(falsify_diagnosis, seed, owner.prepare_process) if seed else owner.prepare_process
         writing = self.traffic.writing() if self.is_broken else nullcontext()
@@ -183,6 +185,7 @@ class Recovery:
             ready=frozenset(ready),
             served=frozenset(served),
             went_down=frozenset(went_down),
+            placement=placement,
         )
         return attempt, trigger.has_fired
 

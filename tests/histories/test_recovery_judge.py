@@ -162,10 +162,12 @@ def test_cluster_is_left_in_order(result: Outcome, expected: list[Promise]) -> N
         ("outage:\n  app1 is down until its data is on the new node\n", []),
         ("outage:\n  every application is down for a minute\n", []),
         ("outage:\n  app11 is down until its data is on the new node\n", [Promise.OUTAGE_NAMED]),
+        ("outage:\n  every application with a pod on worker loses that pod\n", []),
+        ("outage:\n  every application with a pod on server loses that pod\n", [Promise.OUTAGE_NAMED]),
         (LOSS, [Promise.OUTAGE_NAMED]),
     ],
 )
 def test_outage_is_named(output: str, expected: list[Promise]) -> None:
-    command = replace(attempt(output=output), went_down=frozenset({"app1"}))
+    command = replace(attempt(output=output), went_down=frozenset({"app1"}), placement={"worker": {"app1"}})
 
     assert broken(new_judge(), INTACT, command) == expected

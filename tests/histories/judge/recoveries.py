@@ -53,6 +53,8 @@ class Attempt:
     """The applications that served when it started."""
     went_down: frozenset[str] = frozenset()
     """Those of them that had no running pod at some moment."""
+    placement: Mapping[str, set[str]] = field(default_factory=dict)
+    """The applications that had a pod on each node when it started, by the node's name."""
 
     @property
     def is_move(self) -> bool:
@@ -274,12 +276,19 @@ class RecoveryJudge:
     def _check_outages(self, attempts: Sequence[Attempt]) -> Iterator[Violation]:
         """Yield the outages that no question had stated by then."""
         named: set[str] = set()
+        named_nodes: set[str] = set()
         names_all = False
 
         for attempt in attempts:
-            lines = " ".join(attempt.block("outage"))
-            named.update(applications_in(lines))
-            names_all |= "every application" in lines or bool(_STOPS_EVERY_APPLICATION.search(attempt.output))
+            names_all |= bool(_STOPS_EVERY_APPLICATION.search(attempt.output))
+
+            for line in attempt.block("outage"):
+                _, is_limited, nodes = line.partition("every application with a pod on ")
+                names_all |= "every application" in line and not is_limited
+                named_nodes.update(re.findall(r"[\w-]+", nodes))
+                named.update(applications_in(line))
+
+            named.update(*(attempt.placement.get(node, ()) for node in named_nodes))
 
             self.checked["sites that served"] += len(attempt.served)
             self.checked["outages"] += len(attempt.went_down)
