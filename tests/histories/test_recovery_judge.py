@@ -55,7 +55,7 @@ def attempt(line: str = "restore", output: str = "", answering: frozenset[str] =
 
 
 def outcome(*live: Write) -> Outcome:
-    return Outcome(is_complete=True, live=frozenset(write.value for write in live))
+    return Outcome(is_complete=True, live=frozenset(write.value for write in live), members=frozenset({"server"}))
 
 
 def broken(judge: RecoveryJudge, result: Outcome, *attempts: Attempt) -> list[Promise]:
@@ -109,6 +109,17 @@ def test_replaced_machine_is_saved_once_it_answers(saved: list[Write], output: s
     assert broken(judge, ROLLED_BACK, attempt(output=LOSS)) == []
     assert broken(judge, ROLLED_BACK, attempt("backup")) == []
     assert broken(judge, ROLLED_BACK, attempt("backup", output, EVERYTHING)) == expected
+
+
+@pytest.mark.parametrize(("is_saved", "expected"), [(True, []), (False, [Promise.NOT_LOST])])
+def test_later_write_of_a_replaced_machine_is_only_saved(*, is_saved: bool, expected: list[Promise]) -> None:
+    later = Write("streamed-app1-4", "worker", "app1/data")
+    judge = new_judge(NEW, later) if is_saved else new_judge(NEW)
+    assert broken(judge, ROLLED_BACK, attempt(output=LOSS)) == []
+
+    judge.acknowledge(later)
+
+    assert broken(judge, ROLLED_BACK, attempt("backup", SAVE, EVERYTHING)) == expected
 
 
 def test_working_datastore_is_rolled_back_only_with_its_own_option() -> None:

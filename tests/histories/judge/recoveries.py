@@ -27,8 +27,8 @@ OBJECTS = "Kubernetes objects"
 ROLL_BACK = "--roll-back-datastore"
 
 _SETTING = re.compile(r"(ConfigMap|Secret) \S+ value=")
-_STOPS_EVERY_APPLICATION = re.compile(r"applications stop|the old cluster serves again")
-"""How the question of a move, and that of its teardown, state their outage."""
+_STOPS_EVERY_APPLICATION = re.compile(r"applications stop|the old cluster serves again|: every application may be")
+"""How the question of a move, and those of a teardown, state their outage."""
 
 
 class Write(NamedTuple):
@@ -113,6 +113,8 @@ class RecoveryJudge:
     _named_points: set[str] = field(default_factory=set)
     _earlier_machines: frozenset[str] = frozenset()
     """Those of the cluster before the disaster."""
+    _replaced: frozenset[str] = frozenset()
+    """Those of them that the last recovery has taken out of the cluster."""
     _earlier_openings: frozenset[str] = frozenset()
 
     def note_backup(self, writes: Iterable[Write]) -> None:
@@ -128,6 +130,10 @@ class RecoveryJudge:
 
     def acknowledge(self, write: Write) -> None:
         self._ledger[write.value] = write
+
+        # The pods of a replaced machine may run on. What they write can only be saved.
+        if write.machine in self._replaced:
+            self._given_up.add(write.value)
 
     def note_overwritten(self, prefix: str) -> None:
         self._ledger = {value: write for value, write in self._ledger.items() if not value.startswith(prefix)}
@@ -147,6 +153,7 @@ class RecoveryJudge:
             violations += self._check_values(attempts, outcome, config)
             violations += self._check_serving(outcome)
             violations += self._check_openings(outcome)
+            self._replaced = self._earlier_machines - outcome.members - {API}
         else:
             violations += self._check_disks(outcome, config)
 
