@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from . import log, paths, settings, snapshots, startup, version_text
+from . import crictl, log, paths, settings, snapshots, startup, version_text
 from .log import FatalError
 
 _USAGE = """\
@@ -22,6 +22,7 @@ commands:
   server           run the control plane and a node; --cluster-reset [--cluster-reset-restore-path=FILE]
   agent            run a node
   kubectl, ctr     run these tools against this node
+  crictl           only: ps --all --output json
   etcd-snapshot    save [--name N] | ls [-o table|json] | delete NAME... | prune [--name N] [--snapshot-retention N]
   etcdctl          etcdctl with this server's certificates
 """
@@ -65,6 +66,8 @@ def _dispatch(arguments: Sequence[str]) -> int:
         _run_snapshot_command(rest)
     elif command == "ctr":
         return subprocess.call(["ctr", "--address", str(paths.CONTAINERD_SOCKET), "-n", "k8s.io", *rest])
+    elif command == "crictl" and list(rest) == crictl.LIST_ARGUMENTS:
+        sys.stdout.write(crictl.list_containers())
     elif command == "etcdctl":
         tls = paths.TLS / "etcd"
         tls_args = [f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key"]
