@@ -122,7 +122,7 @@ echo "$aside"
 # k3s refuses a reset while the flag of an earlier one exists.
 # $1: the server directory of k3s, which has no datastore; $2: a directory with a previous state.
 _COPY_BACK_SCRIPT = f"""
-rm -f -- "$1/db/reset-flag" {DONE_STAMP}
+mkdir -p /etc/drkit && rm -f -- "$1/db/reset-flag" {DONE_STAMP} || exit 1
 for path in "$2"/etcd "$2"/state.db*; do
     [ ! -e "$path" ] || cp -a -- "$path" "$1/db/" || exit 1
 done
@@ -242,6 +242,7 @@ def set_datastore_aside(node: Node, settings: K3sSettings, restore_id: str) -> s
 def copy_datastore_back(node: Node, settings: K3sSettings, directory: str) -> None:
     """Give a k3s server a copy of a state that was set aside. Set its present one aside first."""
     install_k3s.run_script(node, _COPY_BACK_SCRIPT, settings.server_directory, directory, deadline=_RESET_SECONDS)
+    install_k3s.run_script(node, _RESET_CLEANUP_SCRIPT)  # an interrupted reset would run again at the next start
 
 
 def _is_restored(node: Node, stamp: bytes) -> bool:

@@ -6,7 +6,7 @@ for it. So a firewall that keeps drkit out never makes a working node look lost,
 
 import logging
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 
 from drkit.cluster import node_pools
@@ -64,6 +64,10 @@ class ClusterIsLost(PreflightFailed):
     """No node is left, so there is nothing to repair."""
 
 
+class _OnlyKubeconfigWorks(PreflightFailed):
+    """The API server answers, but not over SSH."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ClusterState:
     """The nodes, and a client for the API server if it works."""
@@ -99,7 +103,7 @@ def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack)
             return ClusterState(nodes=_combine(cluster, known, listed, read_fenced_nodes(api)), api=api)
 
     if _answers_to_kubeconfig(cluster):
-        raise PreflightFailed(
+        raise _OnlyKubeconfigWorks(
             "the API server works, but drkit cannot reach it as an administrator over SSH; nothing was changed",
             "check the firewall, the SSH key and AllowTcpForwarding on the k3s servers: drkit setup check",
         )
@@ -108,9 +112,12 @@ def examine_cluster(config: Config, topology: ClusterTopology, stack: ExitStack)
 
 
 def has_working_api(config: Config, topology: ClusterTopology) -> bool:
-    """Return whether a k3s server answers for this cluster. See ``examine_cluster`` for errors."""
-    with ExitStack() as stack:
-        return examine_cluster(config, topology, stack).api is not None
+    """Return whether a k3s server answers for this cluster, in any way."""
+    try:
+        with ExitStack() as stack:
+            return examine_cluster(config, topology, stack).api is not None
+    except _OnlyKubeconfigWorks:
+        return True
 
 
 def _answers_to_kubeconfig(cluster: ClusterConfig) -> bool:
@@ -172,14 +179,16 @@ def await_nodes(config: Config, topology: ClusterTopology, booting: Collection[s
     """Wait until each node on which k3s runs is ready, and the ``booting`` ones answer. Return those that do not."""
 
     def examine() -> tuple[ExaminedNode, ...]:
-        with ExitStack() as stack:
+        with ExitStack() as stack, suppress(_OnlyKubeconfigWorks):  # the API server has come up between two looks
             return examine_cluster(config, topology, stack).nodes
+        return ()
 
     def find_silent(nodes: Iterable[ExaminedNode]) -> list[str]:
         return [node.name for node in nodes if node.name in booting and node.is_lost]
 
     def has_settled(nodes: tuple[ExaminedNode, ...]) -> bool:
-        return not find_silent(nodes) and all(node.condition is not NodeCondition.RUNNING for node in nodes)
+        are_starting = any(node.condition is NodeCondition.RUNNING for node in nodes)
+        return bool(nodes) and not (are_starting or find_silent(nodes))
 
     nodes = poll(examine, until=has_settled, seconds=BOOT_SECONDS, interval=2)
     return find_silent(nodes)
