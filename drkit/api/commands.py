@@ -58,6 +58,7 @@ class RestoreOptions(_CommonOptions, total=False):
     replace: bool
     old_is_dead: bool
     switch_off: bool
+    move: bool
     manual_dns: bool
     no_protect: bool
 

@@ -31,7 +31,7 @@ _OPTION_GROUPS = {
         "What to restore": "--point --at --take --only --path --volumes --mode",
         "Where to restore": "--to --kubeconfig --namespace",
         "Safety": "--plan --resume --confirm --allow-data-loss --give-up --done",
-        "The old cluster": "--switch-off --replace --old-is-dead",
+        "The old cluster": "--switch-off --move --replace --old-is-dead",
         "On a new machine": "--recovery-key",
         "Rarely needed": "--from-vault --expect-point --no-protect --manual-dns --no-save",
     },

@@ -41,6 +41,7 @@ from drkit.cli.restore_options import (
     KubeconfigOption,
     ManualDnsOption,
     ModeOption,
+    MoveOption,
     NamespaceOption,
     NodeOption,
     NoProtectOption,
@@ -114,6 +115,7 @@ def restore(
     replace: ReplaceOption = False,
     old_is_dead: OldIsDeadOption = False,
     switch_off: SwitchOffOption = False,
+    move: MoveOption = False,
     manual_dns: ManualDnsOption = False,
     recovery_key: RecoveryKeyOption = None,
     no_protect: NoProtectOption = False,
@@ -200,7 +202,7 @@ def restore(
             show_plan(preview_restore(site, request, resume=resume, kubeconfig=kubeconfig), as_json=as_json)
             return
 
-        report = run_restore(site, request, confirm, resume=resume, kubeconfig=kubeconfig)
+        report = run_restore(site, request, confirm, resume=resume, move=move, kubeconfig=kubeconfig)
         if not no_protect:
             report = adopt_if_due(site, report)
         show_report(report, as_json=as_json)
@@ -309,7 +311,7 @@ def extract(
 def teardown(
     to: TargetOption = "", confirm: ConfirmOption = "", config_file: ConfigOption = None, as_json: JsonOption = False
 ) -> None:
-    """Take back the last repair, or delete what the last restore to a target created.
+    """Take back the last repair, or delete what a restore created.
 
     The machines of a rebuild are never deleted while they are in production.
     """

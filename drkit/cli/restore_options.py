@@ -120,6 +120,10 @@ OldIsDeadOption = Annotated[
 SwitchOffOption = Annotated[
     bool, typer.Option("--switch-off", help="Power off the remaining old machines once the data is restored.")
 ]
+MoveOption = Annotated[
+    bool,
+    typer.Option("--move", help="If the cluster is healthy, move it. With --confirm, no move starts without this."),
+]
 ManualDnsOption = Annotated[
     bool, typer.Option("--manual-dns", help="List the DNS records to change, and contact no DNS provider.")
 ]

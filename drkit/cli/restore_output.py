@@ -71,7 +71,13 @@ def preview_restore(
 
 
 def run_restore(
-    site: Site, request: RestoreRequest, confirmation: str, *, resume: bool, kubeconfig: Path | None = None
+    site: Site,
+    request: RestoreRequest,
+    confirmation: str,
+    *,
+    resume: bool,
+    move: bool = False,
+    kubeconfig: Path | None = None,
 ) -> RestoreReport:
     """Start or continue a restore, with progress and prompts. With a kubeconfig, refill its cluster."""
     if kubeconfig:
@@ -81,18 +87,29 @@ def run_restore(
         if resume:
             return run.resume(site, request, ask, progress)
 
+        # A script for a disaster may fire by mistake. It passes --confirm, and never sees the question.
+        sees_question = is_interactive() and not confirmation
+        if (move or sees_question) and _can_move(site, request):
+            from drkit.restore.move.run import move_cluster
+
+            return move_cluster(open_site(site.file), request, ask, progress)
+
         try:
             return run.restore(site, request, ask, progress)
         except OldClusterIsAlive as error:
-            from drkit.restore.move.run import can_move, move_cluster
+            if _can_move(site, request):
+                error.add_hint("to move it without losing a write, add --move")
+            raise
 
-            if not can_move(site.config, request):
-                raise
-            if not (confirmation or is_interactive()):
-                error.add_hint(f"to move it without losing a write, add --confirm {site.config.cluster.name}")
-                raise
 
-        return move_cluster(open_site(site.file), request, ask, progress)
+def _can_move(site: Site, request: RestoreRequest) -> bool:
+    target = site.config.targets.get(request.target)
+    if target is None or target.databases_only:
+        return False
+
+    from drkit.restore.move.run import can_move
+
+    return can_move(site.config, request)
 
 
 def _run_refill(

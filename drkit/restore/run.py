@@ -12,9 +12,11 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+from drkit.common.clock import SystemClock
 from drkit.common.errors import PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
+from drkit.common.text_format import format_age
 from drkit.config.model import Config
 from drkit.restore.cutover.fencing import Fence, check_takeover
 from drkit.restore.engine.assess_plan import assess_plan, assess_volumes, probe_target, require_ready
@@ -36,6 +38,7 @@ from drkit.steps.policies import ExistingData, Operation
 from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import RestoreSummary
+from drkit.vault.points.archive_names import point_time
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
@@ -60,8 +63,9 @@ def run_prepared(preparation: Preparation, confirm: Confirm) -> RestoreReport:
     with start_attempt(backups, plan.journal_directory) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
+            has_asked_for_fence = bool(plan.steps_of(Fence))
             plan = preparation.final_plan(plan)
-            _approve(backups, plan, confirm)
+            _approve(backups, plan, confirm, has_asked_for_fence=has_asked_for_fence)
 
         return attempt.execute(plan, only_adding)
 
@@ -76,7 +80,8 @@ def resume(
 
     # Only the new options are checked. The user has confirmed the plan's own --replace or --switch-off already, and by
     # now it may be the new cluster that answers the health URLs.
-    _confirm_consequences(site.config, plan, request, confirm)
+    _confirm_overwriting(plan, confirm)
+    _confirm_fence(site.config, plan, request, confirm)
 
     with start_attempt(backups, plan.journal_directory, resumed=interrupted.restore_id) as attempt:
         if plan.is_provisional:
@@ -170,17 +175,18 @@ def find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSu
     return summary, plan
 
 
-def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
+def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm, *, has_asked_for_fence: bool = False) -> None:
     require_ready(backups, plan)
     if plan.mode.is_rebuild:
         for line in format_estimate(estimate_restore(backups, plan), with_table=False):
             backups.reporter.note(line)
 
-    _confirm_consequences(backups.config, plan, plan.request, confirm)
+    _confirm_overwriting(plan, confirm)
+    if not has_asked_for_fence:
+        _confirm_fence(backups.config, plan, plan.request, confirm)
 
 
-def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
-    """Ask before overwriting data, and before the options in ``given`` end the old cluster. Declining raises."""
+def _confirm_overwriting(plan: RestorePlan, confirm: Confirm) -> None:
     if plan.policies.fills_new_cluster:
         confirm("this continues the restore into the rebuilt cluster, which overwrites its current data")
     elif plan.policies.swaps_live_data and not plan.request.no_save:
@@ -191,5 +197,11 @@ def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreReque
     elif plan.overwrites and plan.policies.existing_data is ExistingData.PROTECT:
         confirm(f"the backup of {', '.join(plan.overwrites)} overwrites the current data on {plan.target}")
 
+
+def _confirm_fence(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
+    """Ask before the options in ``given`` end the old cluster. Declining raises."""
     if plan.steps_of(Fence) and (consequence := check_takeover(given, config.health_or(plan.sites))):
-        confirm(consequence)
+        now = SystemClock().now()
+        oldest = min((point_time(planned.point) or now for planned in plan.sources), default=now)
+        age = format_age((now - oldest).total_seconds())
+        confirm(f"{consequence}; the backup is up to {age} old")

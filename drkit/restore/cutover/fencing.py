@@ -53,14 +53,17 @@ def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
 
     if request.replace_servers:
         action = "--replace powers off the old machines before anything is restored"
+        outage = "all applications are down until the restore has loaded their data"
     elif request.switch_off:
         action = "--switch-off powers off the old machines once the data is restored"
+        outage = "all applications are then down until their pods have started and the traffic has moved"
     elif serving:
         action = f"--old-is-dead moves traffic to the new cluster although {serving} answers"
+        outage = "both clusters run until you stop the old one"
     else:
         return ""
 
-    return f"{action}; data written since the backup will be missing from the new cluster"
+    return f"{action}; {outage}; data written since the backup will be missing from the new cluster"
 
 
 class OldClusterIsAlive(PreflightFailed):

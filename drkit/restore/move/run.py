@@ -10,24 +10,27 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Confirm, Reporter
 from drkit.config.model import Config
-from drkit.restore.engine.assess_plan import require_ready
+from drkit.restore.engine.assess_plan import find_unfinished_rebuild, require_ready
 from drkit.restore.engine.attempt import start_attempt
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.report import RestoreReport
 from drkit.restore.move.old_cluster import moving
 from drkit.restore.move.steps import MOVE
 from drkit.steps.request import RestoreRequest
+from drkit.target.gate.admission_policy import read_gate
 from drkit.vault.site import Site
 
 MOVE_CONSEQUENCE = (
-    "the cluster is alive, so this moves it: it serves while the new one is built, its applications stop for a final"
-    " backup, and then it is shut down; no write is lost"
+    "the cluster is alive, so this moves it: it serves while the new one is built; then all applications are down for"
+    " about a minute, plus the time to dump and load the databases; no write is lost"
 )
 
 
 def can_move(config: Config, request: RestoreRequest) -> bool:
-    """Return whether a request for a rebuild wants the newest state of a cluster whose nodes are all ready."""
-    if request.has_plan_options or request.give_up:
+    """Return whether a request for a rebuild wants the newest state of a healthy cluster, which no restore is using."""
+    wants_other_state = request.replace(mode=None).has_plan_options or request.give_up
+    ends_old_cluster = request.switch_off or request.old_is_dead
+    if wants_other_state or ends_old_cluster or find_unfinished_rebuild(config, request.target):
         return False
 
     try:
@@ -36,7 +39,7 @@ def can_move(config: Config, request: RestoreRequest) -> bool:
             return False
 
         with closing(api):
-            return all(node.ready for node in NodeView.read_all(api))
+            return all(node.ready for node in NodeView.read_all(api)) and read_gate(api) is None
     except DrkitError:
         return False
 

@@ -25,7 +25,7 @@ WRITE = (
     f"cd {STORAGE}/*_shop_data && while sleep 0.2;"
     f" do now=$(date +%s.%N); echo $now >>writes; touch file-$now; echo $now >>{LEDGER}; done"
 )
-MOVE = ("restore", "--to=new-cluster", "--confirm=k3s")
+MOVE = ("restore", "--to=new-cluster", "--move", "--confirm=k3s")
 GIVE_UP = ("restore", "teardown", "--to=new-cluster", "--confirm=k3s")
 
 
@@ -40,8 +40,8 @@ def test_move_loses_no_write(
     _drkit, *restore = page.commands[0]
     assert MOVE_CONSEQUENCE in page.text
 
-    assert "add --confirm k3s" in owner.run(*restore, expect=16).err
-    moved = owner.run(*restore, "--confirm=k3s", "--json")
+    assert "add --move" in owner.run(*restore, "--confirm=k3s", expect=16).err
+    moved = owner.run(*restore, "--move", "--confirm=k3s", "--json")
     assert moved.json()["verified"] is True
     assert "changed during the move" not in moved.err
 

@@ -127,7 +127,8 @@ def give_up_move(world: World, machine: AdminMachine) -> None:
         assert "error: " not in output, output
         return all(server.status == "off" for server in world.servers() if server.id in old_names)  # they are renamed
 
-    machine.type("trap '' HUP; setsid drkit restore --to new-cluster --confirm k3s >move.log 2>&1 & echo $! >move.pid")
+    command = "drkit restore --to new-cluster --move --confirm k3s"
+    machine.type(f"trap '' HUP; setsid {command} >move.log 2>&1 & echo $! >move.pid")
     until(is_shut_down, _SECONDS, 0.5)
     machine.type("kill -KILL $(cat move.pid)")
 

@@ -84,6 +84,9 @@ def kill_at(owner: Site, step: str, *options: str) -> None:
         journals = owner.path.glob("state/drkit/restores/*/*.jsonl")
         return any(f'"step":"{step}"' in journal.read_text().replace('": "', '":"') for journal in journals)
 
+    if any(option.startswith("--to=") for option in options):
+        options += ("--move",)
+
     with owner.start("restore", "--confirm=k3s", *options) as running:
         until(lambda: has_started() or running.poll() is not None, every=0.02, seconds=300)
         running.kill()
