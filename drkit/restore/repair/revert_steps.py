@@ -25,6 +25,7 @@ from drkit.restore.rebuild.node_steps import JoinCluster, RestoreDatastore, Star
 from drkit.restore.repair.examine import BOOT_SECONDS, await_nodes, has_working_api, look_at
 from drkit.restore.repair.living_nodes import (
     check_deleted,
+    discover_dumps,
     has_started,
     living_node,
     open_volumes,
@@ -36,9 +37,8 @@ from drkit.restore.repair.living_nodes import (
 )
 from drkit.restore.workloads.node_data import stop_node
 from drkit.restore.workloads.save_sources import save_sources
-from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.sources.k3s.config_editor import K3sConfigEditor
-from drkit.sources.kinds import allow_writes, discover_named
+from drkit.sources.kinds import allow_writes
 from drkit.sources.volumes.steps import claim_path
 from drkit.sources.volumes.surviving_steps import RETAIN, unbound_claim
 from drkit.steps.base import RestoreContext, Stake, Step, StepCall, StepCategory
@@ -157,15 +157,17 @@ class _NewerData(Stake):
         save_sources(call, "the files from after the repair", volumes, node=_AFTER_REPAIR)
 
     def _is_unsaved(self, context: RestoreContext) -> bool:
-        has_run_pods = any(has_started(context, action) for action in _LET_PODS_RUN)
-
-        return has_run_pods and not any(saved.node == _AFTER_REPAIR for saved in context.saves)
+        return _has_run_pods(context) and not any(saved.node == _AFTER_REPAIR for saved in context.saves)
 
 
 _AFTER_REPAIR: Final = "(replacements)"
 """Stands for a node's name in the journal."""
 _LET_PODS_RUN: Final = (StartK3sServer.action, JoinCluster.action, "restart")
 NEWER_DATA = _NewerData()
+
+
+def _has_run_pods(context: RestoreContext) -> bool:
+    return any(has_started(context, action) for action in _LET_PODS_RUN)
 
 
 def _new_nodes(context: RestoreContext) -> list[Node]:
@@ -214,7 +216,11 @@ class RestoreSettings(_RevertStep):
 
     def run(self, call: StepCall) -> None:
         assert call.context.site is not None  # noqa: S101 - only a context that checks a plan has none
-        loader.update_config(move_to_disk(call.context.site.file), dict(self.settings))
+        file = move_to_disk(call.context.site.file)
+        loader.update_config(file, dict(self.settings))
+
+        # An earlier node may get its address back from its replacement, and has another host key.
+        call.context.config = loader.load_config(file)
 
 
 class RebindClaim(_RevertStep):
@@ -408,7 +414,7 @@ class StartOldNodes(_RevertStep):
 
         await_nodes(context.config, context.topology)
         if dumps := repair.copied_dumps:
-            allow_writes(discover_named(start_discovery(context.config), dumps))
+            allow_writes(discover_dumps(context.config, dumps))
 
     def _start(self, call: StepCall, node: ExaminedNode) -> None:
         cluster = call.context.config.cluster
@@ -416,6 +422,10 @@ class StartOldNodes(_RevertStep):
 
         if poll(lambda: look_at(cluster, node).is_readable, seconds=seconds, interval=2):
             install_k3s.enable_k3s(living_node(call, node), node.role)
+        elif _has_run_pods(call.context):
+            raise RestoreFailed(
+                f"{node.name} does not answer", "start it, and run again: drkit restore teardown", explains_resume=True
+            )
         else:
             call.warn(
                 f"{node.name} does not answer; once it does, run there: systemctl enable --now {UNITS[node.role]}"
