@@ -27,7 +27,7 @@ _COMMAND_GROUPS = {
 """The headings of ``drkit --help``, in order, and the commands under each."""
 _OPTION_GROUPS = {
     "restore": {
-        "Lost nodes": "--node --without-replacement",
+        "Lost nodes": "--node --without-replacement --roll-back-datastore",
         "What to restore": "--point --at --take --only --path --volumes --mode",
         "Where to restore": "--to --kubeconfig --namespace",
         "Safety": "--plan --resume --confirm --allow-data-loss --give-up --done",
