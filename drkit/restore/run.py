@@ -10,7 +10,6 @@ databases existed at the requested time, so the plan is then made and approved a
 from __future__ import annotations
 
 import logging
-from functools import partial
 
 from drkit.common.clock import SystemClock
 from drkit.common.errors import PreflightFailed
@@ -92,9 +91,9 @@ def resume(
             _approve(backups, plan, confirm)
 
         if plan.policies.moves_live_cluster:
-            from drkit.restore.move.old_cluster import moving  # noqa: PLC0415 - slow to import
+            from drkit.restore.move.run import execute_move  # noqa: PLC0415 - slow to import
 
-            return attempt.execute(plan, partial(moving, site, backups))
+            return execute_move(attempt, plan, reporter)
         if not plan.policies.swaps_live_data:
             return attempt.execute(plan)
 

@@ -18,6 +18,7 @@ from drkit.config.model import Config
 from drkit.config.sections import Server
 from drkit.restore.cutover.delete_resources import DeletedResources, delete_resources
 from drkit.restore.cutover.fencing import Fence
+from drkit.restore.cutover.remove_cluster import RemoveNewCluster, has_released_pods
 from drkit.restore.cutover.update_dns import UpdateDns
 from drkit.restore.engine.open_backups import open_backups
 from drkit.restore.engine.previous_runs import find_destroyable, read_previous, read_restore
@@ -38,6 +39,7 @@ from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 _REINSTALL_HINT = "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*)"
+_MOVE_IS_GIVEN_UP = "; the old cluster serves again, without anything that was written to the new one"
 
 
 class DestroyedRestore(Value):
@@ -65,11 +67,11 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
 
     # A later restore may have fenced the old machines, which then must stay off.
-    is_unfinished_move = summary.plan.request.operation == Operation.MOVE and not summary.succeeded
-    if is_unfinished_move and summary is restores[0]:
-        return _give_up_move(site, summary, confirm, reporter)
+    is_move = summary.plan.request.operation == Operation.MOVE
+    gives_up_move = is_move and not summary.succeeded and summary is restores[0]
 
-    if settings.servers and not settings.creates_machines:
+    has_own_machines = bool(settings.servers) and not settings.creates_machines
+    if has_own_machines and not gives_up_move:
         raise PreflightFailed(
             f"the machines of {target} are your own: drkit does not delete machines that it did not create",
             f"{_REINSTALL_HINT}, then restore; or continue with --resume",
@@ -77,14 +79,35 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
 
     provider = factory.create_provider(config, target, reporter)
     restore_id = summary.restore_id
-    require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
+    if has_own_machines:
+        _require_not_serving(config, summary)
+    else:
+        require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
+
     if not (summary.expires or summary.removed):  # a rehearsal or a repeated teardown needs no confirmation
-        confirm(_describe_deletion(summary))
+        removal = "this gives up the move" if has_own_machines else _describe_deletion(summary)
+        confirm(removal + (_MOVE_IS_GIVEN_UP if gives_up_move else ""))
 
-    with lock_target(config.cluster.name, target):
-        resources = destroy_restore(config, provider, restore_id)
+    # Other restores need neither the vaults nor a journal that this version can read.
+    may_have_newer_files = has_released_pods(summary.started_steps) and not summary.expires
+    if (gives_up_move and not summary.removed) or (may_have_newer_files and provider.running_machines(restore_id)):
+        require_unused(config, provider, restore_id)  # the restore may have finished while the user was at the prompt
+        resources = _revert_rebuild(site, summary, reporter)
+    else:
+        with lock_target(config.cluster.name, target):
+            resources = destroy_restore(config, provider, restore_id)
 
+    if has_own_machines:
+        reporter.warn(f"before the next restore to the machines of {target}, {_REINSTALL_HINT}")
     return DestroyedRestore(restore=restore_id, resources=resources)
+
+
+def _revert_rebuild(site: Site, summary: RestoreSummary, reporter: Reporter) -> tuple[ResourceResult, ...]:
+    backups = open_backups(site, RestoreRequest(), reporter)
+    backups.add_recovered(summary.recovered_points)
+
+    history = revert(backups, read_restore(summary.path), [RemoveNewCluster(old_records=summary.old_records)])
+    return tuple(resource for result in history.results_of(DeletedResources) for resource in result.resources)
 
 
 def find_revertible_repair(config: Config, target: str) -> RestoreSummary | None:
@@ -135,32 +158,6 @@ def _describe_deletion(summary: RestoreSummary) -> str:
         f"this deletes everything that restore {summary.restore_id} created on {summary.plan.target}, including"
         " its machines and their disks, and reverts its changes to DNS and load balancer"
     )
-
-
-def _give_up_move(site: Site, summary: RestoreSummary, confirm: Confirm, reporter: Reporter) -> DestroyedRestore:
-    """Remove the new cluster of an unfinished move, or stop it on the user's own machines, and start the old one."""
-    from drkit.restore.move.old_cluster import give_up_move  # noqa: PLC0415 - slow to import
-
-    config = site.config
-    target = summary.plan.target
-    deletes_machines = get_target(config, target).creates_machines
-
-    provider = factory.create_provider(config, target, reporter)
-    if deletes_machines:
-        require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))
-    else:
-        _require_not_serving(config, summary)
-
-    removal = _describe_deletion(summary) if deletes_machines else "this gives up the move"
-    confirm(f"{removal}; the old cluster serves again, without anything that was written to the new one")
-
-    with lock_target(config.cluster.name, target):
-        resources = destroy_restore(config, provider, summary.restore_id)
-        give_up_move(site, summary.path, reporter)
-
-    if not deletes_machines:
-        reporter.warn(f"before the next restore to the machines of {target}, {_REINSTALL_HINT}")
-    return DestroyedRestore(restore=summary.restore_id, resources=resources)
 
 
 def _require_not_serving(config: Config, move: RestoreSummary) -> None:

@@ -477,6 +477,8 @@ class RestoreContext:
     """The results of the completed steps, by id."""
     saves: list[SavedEntry] = field(default_factory=list)
     """What the stakes have saved in all attempts, oldest first."""
+    reverts: set[str] = field(default_factory=set)
+    """The ids of the steps that would take back the changes of all attempts."""
     _shared: dict[object, Any] = field(default_factory=dict, init=False)
     _lock: threading.RLock = field(default_factory=threading.RLock, init=False)
 
@@ -598,6 +600,7 @@ class StepCall:
     def before_change(self, revert: Step) -> None:
         """Record the step that takes back what this one is about to do. Of two with the same id, the first counts."""
         self.record(ChangeEntry(step=self.step.id, revert=revert))
+        self.context.reverts.add(revert.id)
 
     def warn(self, text: str) -> None:
         """Report something that could not be restored exactly, without failing the step."""

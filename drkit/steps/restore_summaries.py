@@ -98,6 +98,7 @@ class RestoreSummary:
     plan: PlanSummary
     statuses: frozenset[str]
     """All statuses that the restore and its steps have had."""
+    started_steps: frozenset[str] = frozenset()
     completed_steps: frozenset[str]
     results: Mapping[str, Mapping[str, Any]]
     """The result of each completed step that has one, as JSON data, by the step's id."""
@@ -182,6 +183,7 @@ def read_summary(path: Path) -> RestoreSummary | None:
         path=path,
         plan=plans[-1],
         statuses=frozenset(entry.status for entry in entries if entry.status),
+        started_steps=frozenset(entry.step for entry in entries if entry.step),
         completed_steps=frozenset(entry.step for entry in entries if entry.status == RunStatus.DONE),
         results={entry.step: entry.result for entry in entries if entry.result},
         old_records=first_old_records(entry.value for entry in entries),

@@ -18,17 +18,22 @@ from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import ClassVar
 
 from drkit.cluster import health_urls
 from drkit.cluster.kube import kubeconfig
+from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import hetzner_resources
 from drkit.common import process
-from drkit.common.errors import PreflightFailed, TargetNotEmpty
+from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
+from drkit.common.process import DeadlineExceeded
 from drkit.config.health_section import HealthUrl
 from drkit.restore.cutover import old_cluster
-from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.base import RestoreContext, Stake, Step, StepCall, StepCategory
 from drkit.steps.request import RestoreRequest
 from drkit.steps.results import StepResult
+from drkit.steps.stakes import require_stake
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import TargetMachines
 from drkit.target.providers.base import OldMachineStatus
@@ -82,6 +87,47 @@ class FencedCluster(StepResult):
         return cls(powered_off=tuple(status.name for status in statuses if status.exists and status.off))
 
 
+class _OldVolumes(Stake):
+    """The volumes of the old nodes that are about to be powered off. The user has accepted their loss."""
+
+    def secure(self, call: StepCall) -> None:
+        context = call.context
+        request = context.request
+        if request.old_is_dead or not (request.replace_servers or request.switch_off):
+            return
+
+        infrastructure = context.shared(Infrastructure)
+        statuses = infrastructure.provider.old_machine_statuses(infrastructure.desired)
+        if all(status.off for status in statuses):
+            return
+
+        responding = {endpoint.node for endpoint in probe_old_cluster(context, again=True).responding}
+        for member in inventory.merge_members(
+            context.config.cluster.servers, old_cluster.recorded_nodes(context.topology)
+        ):
+            try:
+                if member.name in responding:
+                    self._save(call, inventory.connect_machine(context.config.cluster, member))
+            except (DrkitError, DeadlineExceeded) as error:
+                process.check_interrupt()
+                call.warn(f"the newer files of {member.name} remain only on its disk: {error}")
+
+    def _save(self, call: StepCall, node: Node) -> None:
+        from drkit.restore.workloads import node_data, save_sources  # noqa: PLC0415 - slow to import
+
+        known = list(node_data.backed_up_directories(call.context.sources.values()))
+        volumes = node_data.open_directories(call.context.config, node, node_data.find_directories(node, known))
+        save_sources.save_sources(call, f"the files of {node.name}", volumes, node=node.name)
+
+
+def power_off_old_machines(call: StepCall) -> Sequence[OldMachineStatus]:
+    """Have the provider fence the old machines that it knows, and return the status of each."""
+    require_stake(call)
+
+    infrastructure = call.context.shared(Infrastructure)
+    return infrastructure.provider.fence(infrastructure.desired)
+
+
 class Fence(Step):
     """Ensures that the old cluster is off. Even without traffic, it would keep running jobs and backups."""
 
@@ -89,6 +135,7 @@ class Fence(Step):
     instead_of_done = old_cluster.POWER_OFF_HINT
     title = "check that the old cluster is dead, or power it off"
     category = StepCategory.TRAFFIC
+    stakes: ClassVar[tuple[Stake, ...]] = (_OldVolumes(),)
     always_run = True
 
     old_is_dead: bool = False
@@ -122,8 +169,7 @@ class Fence(Step):
         state = probe_old_cluster(call.context, again=True)
         _require_fenceable(call.context, state)
 
-        infrastructure = call.context.shared(Infrastructure)
-        fenced = infrastructure.provider.fence(infrastructure.desired)
+        fenced = power_off_old_machines(call)
 
         for endpoint in old_cluster.probe_endpoints(state.responding):
             call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
@@ -139,18 +185,28 @@ class MovedTraffic(StepResult):
     """The addresses are those of a newly created load balancer, to which no DNS record points yet."""
 
 
+class _OldTraffic(Stake):
+    """The load balancers, addresses and DNS records of the old cluster. It must not have come back since the fence."""
+
+    def secure(self, call: StepCall) -> None:
+        context = call.context
+
+        # A move has stopped k3s on the old machines itself. They may still answer.
+        if context.request.old_is_dead or context.policies.moves_live_cluster:
+            return
+
+        fenced = [name for result in context.results_of(FencedCluster) for name in result.powered_off]
+        if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(context, again=True), fenced):
+            raise PreflightFailed(blocker.message, blocker.hint)
+
+
 class CutoverStep(Step):
-    """A step that sends users to the new cluster. It fails if the old one has come back since it was fenced."""
+    """A step that sends users to the new cluster."""
 
     category = StepCategory.TRAFFIC
+    stakes = (_OldTraffic(),)
 
     def run(self, call: StepCall) -> MovedTraffic:
-        # A move has stopped k3s on the old machines itself. They may still answer.
-        if not (call.context.request.old_is_dead or call.context.policies.moves_live_cluster):
-            fenced = [name for result in call.context.results_of(FencedCluster) for name in result.powered_off]
-            if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(call.context, again=True), fenced):
-                raise PreflightFailed(blocker.message, blocker.hint)
-
         return self.move_traffic(call)
 
     @abstractmethod

@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 
@@ -24,7 +24,7 @@ from drkit.restore.engine.report import RestoreReport, build_report
 from drkit.restore.engine.report_output import prepare_report_page, save_report
 from drkit.restore.engine.waiting_pods import report_waiting_pods
 from drkit.restore.workloads.save_sources import carry_over
-from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan
+from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan, Step
 from drkit.steps.by_hand import check_done
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import (
@@ -144,25 +144,32 @@ class Attempt:
 
         return report
 
-    def revert(self) -> RestoreHistory:
-        """Play the recorded changes backwards, and return the journal. From here on, the restore cannot be resumed."""
-        context = self._backups.reverting(self._earlier, self._stack)
+    def revert(self, first: Sequence[Step] = (), *, ends_restore: bool = True) -> RestoreHistory:
+        """Run the steps ``first``, play the recorded changes backwards, and return the journal.
+
+        Args:
+            ends_restore: from here on, the restore cannot be resumed.
+        """
+        context = self._backups.reverting(self.history, self._stack, first)
         executor = PlanExecutor(context, self._record)
         executor.preflight()
 
-        self._record(StatusEntry(status=RunStatus.DESTROYED))
+        if ends_restore:
+            self._record(StatusEntry(status=RunStatus.DESTROYED))
         executor.run(context.plan.steps)
-        self._record(StatusEntry(status=RunStatus.REMOVED))
+        if ends_restore:
+            self._record(StatusEntry(status=RunStatus.REMOVED))
 
-        return self._history
+        return self.history
 
     @property
-    def _history(self) -> RestoreHistory:
+    def history(self) -> RestoreHistory:
+        """The journal, with the entries of this attempt."""
         return RestoreHistory(self._earlier.restore_id, tuple(self._entries))
 
     def _context(self, plan: RestorePlan) -> RestoreContext:
         context = self._backups.continued(self._earlier, plan, self._stack)
-        context.results = self._history.results  # these include this attempt's recovery
+        context.results = self.history.results  # these include this attempt's recovery
 
         if self._earlier.source_vaults:
             self._stay_with_earlier_vaults(context)
@@ -195,7 +202,7 @@ class Attempt:
             resume_hint = "run the command again; --keep leaves the machines for a closer look"
 
         try:
-            if not self._entries or self._history.plan.is_provisional:
+            if not self._entries or self.history.plan.is_provisional:
                 self._record(PlanEntry(plan=plan))
             if self._start_entry not in self._entries:
                 self._record(self._start_entry)
@@ -223,7 +230,7 @@ class Attempt:
         if plan.request.temporary:
             return []
 
-        stopped = self._history.stopped
+        stopped = self.history.stopped
         sources: list[str] = []
         for step in plan.steps:
             if step.can_be_given_up and step.id in stopped:

@@ -23,7 +23,7 @@ from drkit.config.model import Config
 from drkit.restore.engine.avoidable_losses import require_past_time
 from drkit.sources.interfaces.restorer import Restorer
 from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
-from drkit.steps.base import RestoreContext, RestorePlan
+from drkit.steps.base import RestoreContext, RestorePlan, Step
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
 from drkit.steps.request import LATEST, RestoreRequest
@@ -194,12 +194,13 @@ class Backups:
         context.started = frozenset(history.steps)
         context.stopped = history.stopped
         context.results = history.results
+        context.reverts = {step.id for step in history.reverts}
         context.saves = history.entries_of(SavedEntry)
         return context
 
-    def reverting(self, history: RestoreHistory, stack: ExitStack) -> RestoreContext:
-        """Return the context whose plan takes back the changes in a journal, one after the other."""
-        reverts = history.reverts
+    def reverting(self, history: RestoreHistory, stack: ExitStack, first: Sequence[Step] = ()) -> RestoreContext:
+        """Return the context whose plan runs ``first``, and then takes back each change in a journal."""
+        reverts = [*first, *history.reverts]
         in_turn = [step.replace(needs=(previous.id,)) for previous, step in pairwise(reverts)]
 
         context = self.continued(history, history.plan, stack)

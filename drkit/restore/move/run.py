@@ -1,23 +1,27 @@
 """Offer a move, and start it. It is a rebuild with further steps, and is resumed like one."""
 
 from contextlib import closing
-from functools import partial
 
-from drkit.backup.run import BackupRequest, backup
+from drkit.backup.enroll_nodes import enroll_new_nodes
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.views.nodes import NodeView
-from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common import process, shutdown
+from drkit.common.errors import DrkitError
 from drkit.common.progress import Confirm, Reporter
 from drkit.config.model import Config
 from drkit.restore.engine.assess_plan import find_unfinished_rebuild, require_ready
-from drkit.restore.engine.attempt import start_attempt
+from drkit.restore.engine.attempt import Attempt, start_attempt
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.report import RestoreReport
-from drkit.restore.move.old_cluster import moving
+from drkit.restore.move.old_cluster import StartOldCluster, discover_all
 from drkit.restore.move.steps import MOVE
+from drkit.restore.workloads.save_sources import store_all
+from drkit.sources.kinds import discover_sources, report_inventory
+from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest
 from drkit.target.gate.admission_policy import read_gate
+from drkit.target.live_objects import MANIFESTS_SOURCE
 from drkit.vault.site import Site
 
 MOVE_CONSEQUENCE = (
@@ -53,15 +57,48 @@ def move_cluster(site: Site, request: RestoreRequest, confirm: Confirm, reporter
     """
     confirm(MOVE_CONSEQUENCE)
 
-    first = backup(site, BackupRequest(), reporter)
-    if first.has_failures:
-        raise PreflightFailed(
-            "the backup is incomplete, so a move would lose data", "fix the errors above: drkit setup check"
-        )
+    point = _back_up_everything(site, reporter)
+    preparation = prepare(site, request.replace(point=point), MOVE, reporter)
+    require_ready(preparation.backups, preparation.plan)
 
-    preparation = prepare(site, request.replace(point=first.id), MOVE, reporter)
-    backups = preparation.backups
-    require_ready(backups, preparation.plan)
+    with start_attempt(preparation.backups, request.target) as attempt:
+        return execute_move(attempt, preparation.plan, reporter)
 
-    with start_attempt(backups, request.target) as attempt:
-        return attempt.execute(preparation.plan, partial(moving, site, backups))
+
+def _back_up_everything(site: Site, reporter: Reporter) -> str:
+    """Return the id of a point that also has the skipped data. Like that of an undo, it is no ordinary backup."""
+    discovery = discover_all(site.config)
+    if enroll_new_nodes(discovery, reporter):
+        discovery = discover_all(site.config)
+
+    # Later exports are compared with this one. If the datastore were older, a change in between would be missed.
+    sources = sorted(discover_sources(discovery), key=lambda source: source.name != MANIFESTS_SOURCE)
+    inventory = report_inventory(discovery, [source.name for source in sources])
+
+    return store_all(site, sources, reporter, inventory).id
+
+
+def execute_move(attempt: Attempt, plan: RestorePlan, reporter: Reporter) -> RestoreReport:
+    """Run the remaining steps. If they fail before the old cluster is shut down, that one serves again."""
+    try:
+        return attempt.execute(plan)
+    except DrkitError as error:
+        reverts = attempt.history.reverts
+
+        if StartOldCluster() in reverts:  # the new cluster may have newer data, so the user decides
+            error.add_hint(f"to go back to the old cluster: drkit restore teardown --to {plan.target}")
+        elif reverts:
+            _try_to_revert(attempt, reporter)
+        raise
+
+
+def _try_to_revert(attempt: Attempt, reporter: Reporter) -> None:
+    # After a signal, drkit refuses new processes and requests, and exits soon. This cleanup is exempt.
+    process.clear_interrupt()
+    process.allow_spawning()
+
+    try:
+        with shutdown.reverting():
+            attempt.revert(ends_restore=False)
+    except DrkitError as error:
+        reporter.warn(f"the old cluster may still be stopped: {error.message_with_hint}")

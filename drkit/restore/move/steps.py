@@ -3,33 +3,33 @@
 1. The volumes are filled from the backup with which the move has begun, and CloudNativePG starts its empty clusters.
    The old cluster serves meanwhile.
 2. The gate of the old cluster stops its writers, and a final backup takes what they have changed. The outage begins.
-3. The new cluster gets the changed files, and the databases from their final dumps.
+3. The new cluster gets the changed objects and files, and the databases from their final dumps.
 4. The old cluster is shut down, and the new one starts its pods and gets the traffic. The outage ends.
 
 So the outage grows with the databases and with the number of files, but not with the size of the volumes.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from contextlib import closing
 
+from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes import inventory
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
-from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed
-from drkit.common.process import DeadlineExceeded
-from drkit.restore.cutover.fencing import Fence, FencedCluster, cloud_controller_takes_over
-from drkit.restore.cutover.old_cluster import recorded_nodes
+from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.restore.cutover.fencing import Fence, FencedCluster, cloud_controller_takes_over, power_off_old_machines
 from drkit.restore.engine.way import Way
+from drkit.restore.move.changed_objects import send_changed_objects
+from drkit.restore.move.old_cluster import StartOldCluster, old_nodes
+from drkit.restore.move.stakes import OLD_WRITERS, STOPPED_CLUSTER
 from drkit.restore.rebuild import install_k3s
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
-from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall
+from drkit.sources.volumes.survivors import OldVolumes
+from drkit.steps.base import RESULT_IS_NEEDED, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.policies import Operation
 from drkit.steps.results import FinalPoint
-from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import TargetMachines
 
 
 class _Move(Way):
@@ -37,6 +37,7 @@ class _Move(Way):
 
     def plan_after_sources(self, draft: PlanDraft) -> None:
         _plan_move(draft)
+        _name_volumes_left_behind(draft)
 
 
 MOVE = _Move()
@@ -53,7 +54,8 @@ def _plan_move(draft: PlanDraft) -> None:
     draft.steps[RestorePhase.EARLY_RELEASE].clear()
     draft.steps[RestorePhase.BACKGROUND_RELEASE].clear()
 
-    draft.add(RestorePhase.FINAL_BACKUP, TakeFinalBackup())
+    final_backup = draft.add(RestorePhase.FINAL_BACKUP, TakeFinalBackup())
+    draft.add(RestorePhase.FINAL_BACKUP, UpdateObjects(), final_backup)
     draft.fence = ShutDownOldCluster()
 
     for load in draft.steps[RestorePhase.PRELOAD]:
@@ -65,32 +67,39 @@ def _plan_move(draft: PlanDraft) -> None:
             draft.add(RestorePhase.DATA, UpdateVolume(source=load.source, claim=load.claim, leave_out=load.leave_out))
 
 
-@dataclass(kw_only=True)
-class FinalBackup:
-    """How the step reaches the old cluster and the vaults. ``old_cluster.py`` provides it."""
-
-    take: Callable[[StepCall], FinalPoint] | None = None
-    is_fencing: bool = False
-    """Whether this attempt has begun to shut down the old cluster."""
-
-
-def final_backup(_context: RestoreContext) -> FinalBackup:
-    """Get it with ``context.shared``."""
-    return FinalBackup()
+def _name_volumes_left_behind(draft: PlanDraft) -> None:
+    """Count it as a loss if a volume on a storage server has no backup, and the new cluster does not mount it."""
+    for claim, volume in draft.shared(OldVolumes).replaced.items():
+        if f"volumes/{claim}" not in draft.sources and not volume.cnpg:
+            draft.warn_of_loss(f"the files of {claim} cannot be carried over", "name the claim under volumes")
 
 
 class TakeFinalBackup(Step):
-    """All later steps read their data from the point that this one creates."""
+    """Its stake does the work. All later steps read their data from the point that this has saved."""
 
     action = "final-backup"
     instead_of_done = RESULT_IS_NEEDED
     title = "stop the writers of the old cluster, and back up what they have changed"
+    stakes = (OLD_WRITERS,)
 
     def run(self, call: StepCall) -> FinalPoint:
-        take = call.context.shared(final_backup).take
-        assert take is not None  # noqa: S101 - every attempt of a move sets it
+        saved = call.context.saves[-1]
+        return FinalPoint(point=saved.point, sources=saved.sources)
 
-        return take(call)
+
+class UpdateObjects(Step):
+    """It precedes the loads, so that a database server starts with the Secret that matches its dump."""
+
+    action = "update-objects"
+    title = "send the objects that have changed since the first backup"
+    category = StepCategory.OBJECTS
+
+    def run(self, call: StepCall) -> None:
+        old_api = connect_cluster(call.context.config.cluster)
+        assert old_api is not None  # noqa: S101 - a move starts only with a kubeconfig
+
+        with closing(old_api):
+            send_changed_objects(call, old_api)
 
 
 class UpdateVolume(MergeFiles):
@@ -118,6 +127,7 @@ class ShutDownOldCluster(Fence):
 
     instead_of_done = "power off the old machines yourself, then continue with --resume"
     title = "power off the old machines, or stop k3s on them"
+    stakes = (STOPPED_CLUSTER,)
 
     def describe(self) -> str:
         return self.title
@@ -135,50 +145,16 @@ class ShutDownOldCluster(Fence):
         if context.given_up:
             raise RestoreFailed(f"the new cluster does not have {', '.join(sorted(context.given_up))}")
 
-        context.shared(final_backup).is_fencing = True
-        infrastructure = context.shared(Infrastructure)
-        statuses = infrastructure.provider.fence(infrastructure.desired)
+        call.before_change(StartOldCluster())
+        statuses = power_off_old_machines(call)
         off = {status.name for status in statuses if status.off}
 
         def disable(member: NodeView) -> None:
             install_k3s.disable_k3s(inventory.connect_machine(context.config.cluster, member), member.role)
 
         # A later attempt must not depend on old machines that the user has switched off meanwhile.
-        running = [] if self.id in context.results else [node for node in _old_nodes(context) if node.name not in off]
+        running = [] if self.id in context.results else [node for node in old_nodes(call) if node.name not in off]
         with process.thread_pool(max(len(running), 1), "disable") as pool:
             list(pool.map(disable, running))
 
         return FencedCluster.of(statuses)
-
-
-def revert_shutdown(context: RestoreContext) -> None:
-    """Stop the new cluster, and start k3s on the old machines. The machines that the move created are deleted already.
-
-    Raises:
-        DrkitError: an old machine cannot be started.
-    """
-    if not context.target.creates_machines:
-        _stop_new_machines(context)
-
-    infrastructure = context.shared(Infrastructure)
-    infrastructure.provider.power_on_old_machines(infrastructure.desired)
-
-    statuses = infrastructure.provider.old_machine_statuses(infrastructure.desired)
-    powered_on = {status.name for status in statuses if status.exists}
-    for node in _old_nodes(context):
-        if node.name not in powered_on:
-            install_k3s.enable_k3s(inventory.connect_machine(context.config.cluster, node), node.role)
-
-
-def _stop_new_machines(context: RestoreContext) -> None:
-    machines = context.shared(TargetMachines)
-
-    for name, planned in machines.planned.items():
-        try:
-            install_k3s.disable_k3s(machines.node(name), planned.role)
-        except (NodeUnreachable, DeadlineExceeded) as error:  # its loss may be why the move has failed
-            context.reporter.warn(f"could not stop k3s on {name}: {error}; keep it off until you have reinstalled it")
-
-
-def _old_nodes(context: RestoreContext) -> Sequence[NodeView]:
-    return inventory.merge_members(context.config.cluster.servers, recorded_nodes(context.topology))

@@ -8,6 +8,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import InventoryReport
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.results import SavedEntry
 from drkit.vault.points.descriptor import Descriptor
@@ -18,11 +19,13 @@ class CannotSave(PreflightFailed):
     """Live data that a step would overwrite or abandon could not be stored."""
 
 
-def store_all(site: Site, sources: Sequence[Source], reporter: Reporter) -> Descriptor:
+def store_all(
+    site: Site, sources: Sequence[Source], reporter: Reporter, inventory: InventoryReport | None = None
+) -> Descriptor:
     """Return a new recovery point that has each of the sources completely, or raise ``CannotSave``."""
     try:
         with stall_timer.own_deadline():
-            outcome = create_point(site, sources, SystemClock(), reporter, before_undo=True)
+            outcome = create_point(site, sources, SystemClock(), reporter, inventory=inventory, before_undo=True)
     except BackupFailed as error:
         raise CannotSave(f"cannot save the live data: {error.message}", error.hint) from error
 

@@ -46,6 +46,8 @@ class DiscoveryCall:
     """The nodes of the control plane."""
     etcd_machines: tuple[Node, ...] = ()
     """The machines that run an external etcd. They may be nodes too."""
+    includes_skipped: bool = field(default=False, kw_only=True)
+    """Also find the data that backups leave out, as a move must."""
     _shared: dict[object, Any] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def shared(self, find: Callable[[DiscoveryCall], T]) -> T:

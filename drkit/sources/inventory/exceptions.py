@@ -17,10 +17,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.restorable import stores_on_nodes
+from drkit.cluster.workloads.claims import HETZNER_DRIVER
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.volume_section import VolumeHooks, VolumeSelector, is_exclude_pattern
@@ -105,6 +107,20 @@ def find_options(config: Config, owners: VolumeOwners) -> VolumeOptions:
         stop=mode == _STOP or any(entry.stop for entry in entries),
         warnings=tuple(dict.fromkeys(_find_mistakes(owners))),
     )
+
+
+def find_options_for_move(config: Config, owners: VolumeOwners) -> VolumeOptions:
+    """Return options that leave no file out. A volume on a storage server stays skipped: it is mounted again."""
+    options = find_options(config, owners)
+    if not options.skipped_by:
+        return replace(options, exclude=())
+
+    driver = fields.text(owners.volume, "spec", "csi", "driver")
+    has_foreign_driver = bool(driver) and driver != HETZNER_DRIVER and not stores_on_nodes(driver)
+    if has_foreign_driver or fields.mapping(owners.volume, "spec", "nfs"):
+        return options
+
+    return VolumeOptions(keeps_dumps=options.keeps_dumps, vaults=tuple(config.default_data_vaults))
 
 
 def mode_of(annotations: Mapping[str, str]) -> str:

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_if_served
@@ -27,7 +28,7 @@ from drkit.config.sections import CnpgDatabase, PodDatabase
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.inventory.database_servers import FoundServer, find_database_servers
 from drkit.sources.inventory.dumps import command_entries, postgres_entries
-from drkit.sources.inventory.exceptions import SKIP, mode_of
+from drkit.sources.inventory.exceptions import SKIP, find_options, find_options_for_move, mode_of
 from drkit.sources.inventory.host_paths import application_mounts, find_host_data
 from drkit.sources.inventory.record import InventoryRecord, LocalDirectory, last_inventory
 from drkit.sources.inventory.storage import ClusterStorage, annotations_of, read_storage
@@ -174,7 +175,11 @@ def _take_inventory(call: DiscoveryCall) -> Inventory:
 
     storage = read_storage(api)
     clusters = dict(_find_cnpg_clusters(config, api, storage))
-    volumes = find_volumes(config, storage, find_host_data(storage, nodes), clusters)
+    if call.includes_skipped:
+        clusters = dict.fromkeys(clusters, True)
+
+    options_of = partial(find_options_for_move if call.includes_skipped else find_options, config)
+    volumes = find_volumes(config, storage, find_host_data(storage, nodes), clusters, options_of)
     servers = find_database_servers(config, api, nodes, storage, volumes, last.servers)
 
     return Inventory(storage=storage, volumes=volumes, servers=servers, clusters=clusters)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import glob
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 
@@ -13,10 +13,12 @@ from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.cluster.workloads.claims import HostDirectory, affinity_hostnames, is_bound, local_path
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.sources.inventory.exceptions import VolumeOptions, VolumeOwners, find_options
+from drkit.sources.inventory.exceptions import VolumeOptions, VolumeOwners
 from drkit.sources.inventory.host_paths import HostData
 from drkit.sources.inventory.storage import ClusterStorage, Mount
 from drkit.vault.points.applications import DataItem, Protection
+
+_OptionsOf = Callable[[VolumeOwners], VolumeOptions]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,15 +47,19 @@ class FoundVolume:
 
 
 def find_volumes(
-    config: Config, storage: ClusterStorage, host_data: Sequence[HostData], cnpg_clusters: Collection[Ref]
+    config: Config,
+    storage: ClusterStorage,
+    host_data: Sequence[HostData],
+    cnpg_clusters: Collection[Ref],
+    options_of: _OptionsOf,
 ) -> list[FoundVolume]:
     """Return the volumes of the applications, except the claims that have no volume yet and those of CloudNativePG."""
-    claims = list(_find_claims(config, storage, cnpg_clusters))
+    claims = list(_find_claims(config, storage, cnpg_clusters, options_of))
     skipped = {volume.ref for volume in claims if not volume.is_backed_up}
     directories = list(_claim_directories(storage, skipped))
 
     outside_claims = [data for data in host_data if not any(directory.covers(data) for directory in directories)]
-    host_volumes = _share_directories([_describe_host_data(config, storage, data) for data in outside_claims])
+    host_volumes = _share_directories([_describe_host_data(storage, data, options_of) for data in outside_claims])
 
     return [*claims, *(_without_inner_sources(volume, host_volumes, directories) for volume in host_volumes)]
 
@@ -90,7 +96,9 @@ def _claim_directories(storage: ClusterStorage, skipped: Collection[Ref]) -> Ite
         yield _ClaimDirectory(claim=ref, path=PurePosixPath(path), nodes=nodes, is_skipped=ref in skipped)
 
 
-def _find_claims(config: Config, storage: ClusterStorage, cnpg_clusters: Collection[Ref]) -> Iterator[FoundVolume]:
+def _find_claims(
+    config: Config, storage: ClusterStorage, cnpg_clusters: Collection[Ref], options_of: _OptionsOf
+) -> Iterator[FoundVolume]:
     for ref, claim in sorted(storage.claims.items()):
         if not fields.text(claim, "spec", "volumeName"):
             continue
@@ -98,7 +106,7 @@ def _find_claims(config: Config, storage: ClusterStorage, cnpg_clusters: Collect
         mounts = storage.mounts_by_claim.get(ref, ())
         namespace = storage.namespaces.get(ref.namespace, {})
         owners = VolumeOwners(ref=ref, namespace=namespace, mounts=mounts, claim=claim, volume=storage.volume_of(claim))
-        options = find_options(config, owners)
+        options = options_of(owners)
 
         # CloudNativePG's claims are listed as its databases. A claim keeps the label when its Cluster is deleted.
         cnpg_cluster = Ref(ref.namespace, fields.labels(claim).get(CLUSTER_LABEL, ""))
@@ -124,9 +132,9 @@ def _describe_claim(ref: Ref, claim: Object, options: VolumeOptions) -> DataItem
     return skipped.replace(protection=Protection.FILES, source=f"volumes/{ref}")
 
 
-def _describe_host_data(config: Config, storage: ClusterStorage, data: HostData) -> FoundVolume:
+def _describe_host_data(storage: ClusterStorage, data: HostData, options_of: _OptionsOf) -> FoundVolume:
     namespace = storage.namespaces.get(data.ref.namespace, {})
-    options = find_options(config, VolumeOwners(ref=data.ref, namespace=namespace, mounts=data.mounts))
+    options = options_of(VolumeOwners(ref=data.ref, namespace=namespace, mounts=data.mounts))
 
     item = DataItem(type="hostPath", name=str(data.directory), volume=str(data.ref), protection=Protection.FILES)
     if options.skipped_by:

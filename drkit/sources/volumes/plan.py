@@ -294,7 +294,7 @@ def _find_rival(draft: PlanDraft, source: SourceEntry) -> str:
 
 def _warn_of_torn_files(draft: PlanDraft, source: SourceEntry) -> None:
     volume = VolumeDetails.of(source)
-    if volume.copied_while_running:
+    if volume.copied_while_running and not draft.policies.moves_live_cluster:  # the final backup has no writers
         draft.warn(f"{source.name} was {volume.describe_torn_files()}")
 
 

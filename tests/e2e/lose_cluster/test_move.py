@@ -9,10 +9,9 @@ from drkit.restore.move.run import MOVE_CONSEQUENCE
 from tests.support.hollow.node_agent import SANDBOX_ANNOTATION, STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
 from tests.support.hollow.servers import HollowNetwork, HollowServer
-from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, configure, deploy_shop, kill_at
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, configure, deploy_shop, has_started, kill_at
 from tests.support.runbooks import guide
 from tests.support.site import Site
-from tests.support.stages import variants
 from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
@@ -26,14 +25,26 @@ WRITE = (
     f" do now=$(date +%s.%N); echo $now >>writes; touch file-$now; echo $now >>{LEDGER}; done"
 )
 MOVE = ("restore", "--to=new-cluster", "--move", "--confirm=k3s")
+LAST_RUN = "2099-01-01T00:00:00Z"
+CHANGE_OBJECTS = f"""set -e; shop() {{ k3s kubectl --namespace=shop "$@"; }}
+shop patch secret/key --patch='{{"stringData": {{"word": "new"}}}}'
+shop delete configmap early
+shop create configmap late
+shop create cronjob yearly --image=nginx:1 --schedule=@yearly
+shop patch cronjob/yearly --subresource=status --patch='{{"status": {{"lastScheduleTime": "{LAST_RUN}"}}}}'
+"""
 GIVE_UP = ("restore", "teardown", "--to=new-cluster", "--confirm=k3s")
 
 
-@pytest.mark.parametrize("megabytes", variants((20, 1000), main=(20,)))
+@pytest.mark.parametrize(
+    ("megabytes", "mode"), [(20, "etcd"), pytest.param(1000, "manifests", marks=pytest.mark.hours)]
+)
 def test_move_loses_no_write(
-    owner: Site, network: HollowNetwork, record_property: Callable[[str, object], None], megabytes: int
+    owner: Site, network: HollowNetwork, record_property: Callable[[str, object], None], megabytes: int, mode: str
 ) -> None:
     old, new = start_writing_shop(owner, network)
+    old.run("k3s kubectl annotate --namespace=shop pvc/data k8up.io/backup=false")
+    old.run("k3s kubectl create --namespace=shop configmap early")
     old.run(f"cd {STORAGE}/*_shop_data; head -c {megabytes}M /dev/urandom >video")
 
     page = guide("move")
@@ -41,9 +52,17 @@ def test_move_loses_no_write(
     assert MOVE_CONSEQUENCE in page.text
 
     assert "add --move" in owner.run(*restore, "--confirm=k3s", expect=16).err
-    moved = owner.run(*restore, "--move", "--confirm=k3s", "--json")
-    assert moved.json()["verified"] is True
-    assert "changed during the move" not in moved.err
+
+    with owner.start(*MOVE, f"--mode={mode}", "--json") as running:
+        until(lambda: has_started(owner, "files new") or running.poll() is not None, seconds=300, every=0.1)
+        old.run(CHANGE_OBJECTS)
+        report, errors = running.communicate()
+    assert running.returncode == 0, errors
+    assert json.loads(report)["verified"] is True
+
+    assert new.objects("secrets --namespace=shop")["key"]["data"] == {"word": "bmV3"}
+    assert {"early", "late"} & new.objects("configmaps --namespace=shop").keys() == {"late"}
+    assert new.objects("cronjobs --namespace=shop")["yearly"]["status"]["lastScheduleTime"] == LAST_RUN
 
     acknowledged = assert_has_moved(old, new)
     outage = float(new.run(f"head -n 1 {LEDGER}")) - float(acknowledged[-1])
@@ -58,11 +77,15 @@ def test_move_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> N
     kill_at(owner, "files new", "--to=new-cluster")
     old.run("k3s kubectl create configmap late --namespace=shop")
 
-    for step in ("load-volume shop/data", "final-backup", "update-volume shop/data", "fence", "release-pods"):
+    for step in ("load-volume shop/data", "final-backup", "update-volume shop/data"):
         kill_at(owner, step, "--to=new-cluster", "--resume")
 
-    report = owner.run(*MOVE, "--resume", "--json").out
-    assert "has them as before: configmaps shop/late;" in report
+    old.run("k3s kubectl create configmap last --namespace=shop")
+    for step in ("fence", "release-pods"):
+        kill_at(owner, step, "--to=new-cluster", "--resume")
+
+    owner.run(*MOVE, "--resume")
+    assert {"late", "last"} <= new.objects("configmaps --namespace=shop").keys()
     assert_has_moved(old, new)
 
 
@@ -85,26 +108,15 @@ def test_move_is_given_up_after_the_old_cluster_was_shut_down(owner: Site, netwo
     kill_at(owner, "release-pods", "--to=new-cluster")
     acknowledged = old.run(f"cat {LEDGER}").split()
 
-    assert "the old cluster serves again" in owner.run(*GIVE_UP).err
+    errors = owner.run(*GIVE_UP).err
+    assert "the files of new are saved in backup" in errors
+    assert "the old cluster serves again" in errors
     assert new.run("systemctl is-enabled k3s || true") == "disabled\n"
     until(lambda: len(old.run(f"cat {LEDGER}").split()) > len(acknowledged), seconds=120, every=0.5)
 
     # The new cluster is outdated now.
     owner.run(*MOVE, "--resume", expect=16)
     assert old.run("systemctl is-enabled k3s") == "enabled\n"
-
-
-@pytest.mark.hours
-def test_move_fails_if_an_application_is_upgraded_meanwhile(owner: Site, network: HollowNetwork) -> None:
-    old, _ = start_writing_shop(owner, network)
-
-    kill_at(owner, "files new", "--to=new-cluster")
-    old.run(f"k3s kubectl set image --namespace=shop deployment/web web=nginx:2; {AWAIT_SHOP}")
-
-    errors = owner.run(*MOVE, "--resume", expect=None).err
-    assert "shop/web got another image during the move" in errors
-    assert "the old cluster serves again" in errors
-    old.run(AWAIT_SHOP)
 
 
 def assert_has_moved(old: HollowServer, new: HollowServer) -> list[str]:

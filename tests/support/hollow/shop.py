@@ -77,18 +77,18 @@ def configure(owner: Site, spares: list[HollowServer]) -> None:
     owner.environment["PASSPHRASE"] = PASSPHRASE
 
 
+def has_started(owner: Site, step: str) -> bool:
+    journals = owner.path.glob("state/drkit/restores/*/*.jsonl")
+    return any(f'"step":"{step}"' in journal.read_text().replace('": "', '":"') for journal in journals)
+
+
 def kill_at(owner: Site, step: str, *options: str) -> None:
     """Start or continue a restore, and kill it once the journals show that a step has started."""
-
-    def has_started() -> bool:
-        journals = owner.path.glob("state/drkit/restores/*/*.jsonl")
-        return any(f'"step":"{step}"' in journal.read_text().replace('": "', '":"') for journal in journals)
-
     if any(option.startswith("--to=") for option in options):
         options += ("--move",)
 
     with owner.start("restore", "--confirm=k3s", *options) as running:
-        until(lambda: has_started() or running.poll() is not None, every=0.02, seconds=300)
+        until(lambda: has_started(owner, step) or running.poll() is not None, every=0.02, seconds=300)
         running.kill()
 
-    assert has_started()
+    assert has_started(owner, step)

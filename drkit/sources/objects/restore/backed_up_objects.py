@@ -113,6 +113,7 @@ class BackedUpObjects:
 
         self._lock = threading.Lock()
         self._loaded: SpooledObjects | None = None
+        self._loaded_archive = ""
         self._rehearsal_filter: RehearsalFilter | None = None
         self.warnings: list[str] = []
         """Names the kinds that come from older exports. Valid after ``load``."""
@@ -130,9 +131,10 @@ class BackedUpObjects:
             RestoreFailed: there is not enough temporary space.
         """
         with self._lock:
-            if self._loaded is None:
+            if self._loaded is None or self._loaded_archive != self.source.archive:  # a move takes later exports
                 spooled = spool_objects(self._read_selected(), renamed=self.namespaces.values())
                 self._loaded = self._stack.enter_context(spooled)
+                self._loaded_archive = self.source.archive
             return self._loaded
 
     def of_kinds(self, *kinds: Resource) -> list[Object]:

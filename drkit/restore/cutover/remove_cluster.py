@@ -1,0 +1,80 @@
+"""The step with which the teardown of a move or a rebuild begins. It saves what the new cluster has written."""
+
+from collections.abc import Iterable
+
+from drkit.common.errors import NodeUnreachable
+from drkit.common.process import DeadlineExceeded
+from drkit.restore.cutover.delete_resources import DeletedResources, delete_resources
+from drkit.restore.cutover.fencing import Fence
+from drkit.restore.workloads.node_data import backed_up_directories, find_directories, open_directories, stop_node
+from drkit.restore.workloads.save_sources import CannotSave, save_sources
+from drkit.steps.base import Stake, Step, StepCall, StepCategory
+from drkit.steps.results import OldDnsRecord
+from drkit.target.gate.rebuild_steps import OpenGate, ReleaseReadyPods
+from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import TargetMachines
+
+
+def has_released_pods(started_steps: Iterable[str]) -> bool:
+    """Return whether applications may have run in the new cluster, given the ids of the steps that have started."""
+    return any(step.partition(" ")[0] in {OpenGate.action, ReleaseReadyPods.action} for step in started_steps)
+
+
+class _NewCluster(Stake):
+    """The new nodes after the fence. Each one that answers is stopped, and saved if its pods have run."""
+
+    def secure(self, call: StepCall) -> None:
+        context = call.context
+        if Fence().id not in context.started:
+            return
+
+        for name in context.shared(TargetMachines).created:
+            is_saved = any(saved.node == _as_new(name) for saved in context.saves)
+            try:
+                if not is_saved:
+                    self._stop_and_save(call, name)
+            except (NodeUnreachable, DeadlineExceeded) as error:  # its loss may be why the restore has failed
+                context.reporter.warn(f"could not stop k3s on {name}, or save its files: {error}; keep it off")
+            except CannotSave as error:
+                error.add_hint(f"to go on without its files, power off {name}, and run the command again")
+                raise
+
+    def _stop_and_save(self, call: StepCall, name: str) -> None:
+        context = call.context
+        machines = context.shared(TargetMachines)
+        if name not in machines.planned:  # it runs only etcd
+            return
+
+        node = machines.node(name)
+        stop_node(node, machines.planned[name].role)
+        if not has_released_pods(context.started):
+            return
+
+        directories = backed_up_directories(context.sources.values())
+        known = [item.replace(node=node.name) for item in directories if machines.successors().get(item.node) == name]
+        volumes = open_directories(context.config, node, find_directories(node, known))
+        save_sources(call, f"the files of {name}", volumes, node=_as_new(name))
+
+
+def _as_new(name: str) -> str:
+    """Return a new node's name for the journal. An old node may have had the same."""
+    return f"{name} (new)"
+
+
+class RemoveNewCluster(Step):
+    """``old_records`` are the DNS records as they were before the restore."""
+
+    action = "remove-new-cluster"
+    title = "stop the new cluster, and delete what the restore has created"
+    category = StepCategory.MACHINES
+    stakes = (_NewCluster(),)
+
+    old_records: tuple[OldDnsRecord, ...] = ()
+
+    def run(self, call: StepCall) -> DeletedResources:
+        context = call.context
+        provider = context.shared(Infrastructure).provider
+
+        return DeletedResources(
+            resources=delete_resources(context.config, provider, context.restore_id, self.old_records)
+        )
