@@ -121,8 +121,8 @@ def open_(
     key = read_key(recovery_key)
     request = FetchRequest(key=key, address=place, bucket_login=read_bucket_login, ignore_after=limit)
     opened = fetch_configuration(request, reporter())
-    if not (allow_data_loss or limit):
-        require_not_rolled_back(opened, reporter())
+    if not limit:
+        require_not_rolled_back(opened, reporter(), allow_data_loss=allow_data_loss)
 
     commands = configured_commands(opened.config, opened.files)
     install(opened, into)

@@ -90,8 +90,7 @@ def open_configuration(
     if commands := configured_commands(config, opened.files):
         consequence = f"a thief of the old machine could have changed what this runs: {'; '.join(commands)}"
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
-    if not allow_rollback:
-        require_not_rolled_back(opened, reporter())
+    require_not_rolled_back(opened, reporter(), allow_data_loss=allow_rollback)
 
     if temporary:
         return install(opened, stack.enter_context(state.workspace(MEMORY)) / "drkit")

@@ -85,9 +85,7 @@ def resume(
     with start_attempt(backups, plan.journal_directory, resumed=interrupted.restore_id) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            # --resume --allow-data-loss accepts the failures of earlier attempts. Those ran only the recovery, so the
-            # option must not cover the steps that follow.
-            plan = plan_restore(backups, plan.request.replace(accept_failures=False), plan.survey, way)
+            plan = plan_restore(backups, plan.request, plan.survey, way)
             _approve(backups, plan, confirm)
 
         if plan.policies.moves_live_cluster:

@@ -31,6 +31,7 @@ from drkit.common.text_format import shorten
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import Target
+from drkit.steps.consent import Consent
 from drkit.steps.plan_contents import DataLocation, PendingData, PlannedChange, PlannedMachine, PlannedSource
 from drkit.steps.plan_findings import PlanCode, messages_of, with_code
 from drkit.steps.policies import Policies
@@ -416,15 +417,6 @@ class RestorePlan(Value):
         return {step.id: sizes.get(step.source, 0) for step in loads}
 
     @property
-    def accepts_further_loss(self) -> bool:
-        """Whether a step may accept a loss that the plan could not foresee.
-
-        If the plan itself needs ``--allow-data-loss``, the user gave the option for those losses. A further loss then
-        needs the option again, with ``--resume``.
-        """
-        return self.request.accept_failures or (self.request.allow_data_loss and not self.losses)
-
-    @property
     def recovery_steps(self) -> list[RecoveryStep]:
         return [step for step in self.steps if isinstance(step, RecoveryStep)]
 
@@ -477,6 +469,7 @@ class RestoreContext:
     """The results of the completed steps, by id."""
     saves: list[SavedEntry] = field(default_factory=list)
     """What the stakes have saved in all attempts, oldest first."""
+    consent: Consent = field(default_factory=Consent)
     reverts: set[str] = field(default_factory=set)
     """The ids of the steps that would take back the changes of all attempts."""
     _shared: dict[object, Any] = field(default_factory=dict, init=False)

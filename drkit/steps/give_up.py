@@ -3,7 +3,7 @@
 A step that fails, or makes no progress, blocks only the steps that need it. The restore gives it up:
 
 - without trying, if the user names its source with ``--give-up``;
-- after one more try, with ``--resume --allow-data-loss``;
+- after one more try, if an earlier attempt has reported its failure, with ``--resume --allow-data-loss``;
 - at once in a rehearsal;
 - without asking, if the target has refused what the data belongs to, such as the CloudNativePG Cluster of a database
   (``PrerequisiteRefused``), because every attempt would fail alike.
@@ -55,7 +55,7 @@ def run_with_deadline(call: StepCall) -> StepResult:
     total_bytes = sum(context.sources[name].size for name in sources)
     seconds = context.config.stall_seconds(total_bytes)
 
-    is_last_try = context.request.accept_failures and step.id in context.stopped
+    is_last_try = step.id in context.stopped and context.consent.accepts(step.id)
     if is_last_try:
         seconds *= min(1.0, _LAST_TRY_SECONDS / context.config.stall_timeout)
 
@@ -77,23 +77,26 @@ def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
     if step.is_only_for(context.request.give_up, context.plan):
         return _prepare_retry(call, run) if step.prepares_retry else _give_up(call, _BY_OPTION)
 
-    was_tried = call.is_retry  # by an earlier attempt; read it now, because run() sets it too
     try:
         return run()
     except DrkitError as error:
         if not step.can_be_given_up or process.is_stopping():
             raise
 
-        if _is_accepted(call, error, was_tried=was_tried):
+        if _is_accepted(call, error):
             _log.info("giving up step %s after %s: the restore may go on without it", step.id, type(error).__name__)
             preparation = error.hint if isinstance(error, PrerequisiteRefused) else ""
             return _give_up(call, error.message, preparation)
 
         error.add_hint(_hint(call, error))
+        if not isinstance(error, _SHARED_FAILURES):
+            error.loss_ids += (step.id,)
 
         # SourceFailed and its subclasses, such as Stalled, exit with 3, which would mean that the restore has finished.
         if isinstance(error, SourceFailed) and not error.transient:
-            raise RestoreFailed(error.message, error.hint, explains_resume=error.explains_resume) from error
+            failure = RestoreFailed(error.message, error.hint, explains_resume=error.explains_resume)
+            failure.loss_ids = error.loss_ids
+            raise failure from error
         raise
 
 
@@ -110,8 +113,8 @@ def _prepare_retry(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
         return _give_up(call, error.message, error.hint)
 
 
-def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
-    """Return whether the restore may go on after this error. ``accept_failures`` is ``--resume --allow-data-loss``."""
+def _is_accepted(call: StepCall, error: DrkitError) -> bool:
+    """Return whether the restore may go on after this error."""
     request = call.context.request
 
     # With --switch-off, the old cluster still has the data, and would be powered off next.
@@ -123,7 +126,7 @@ def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
     if request.policies.gives_up_failures:
         return True
 
-    return request.accept_failures and was_tried
+    return call.context.consent.accepts(call.step.id, *error.loss_ids)
 
 
 def _hint(call: StepCall, error: DrkitError) -> str:

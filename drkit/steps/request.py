@@ -89,9 +89,9 @@ class RestoreRequest(Value):
     temporary: bool = False
     """The process that runs this rehearsal also removes it. If that process dies, the next one does."""
     allow_data_loss: bool = False
-    """Go on despite the loss for which the restore would be refused; see ``RestorePlan.accepts_further_loss``."""
+    """Go on despite the losses that the plan names. Steps ask ``drkit.steps.consent`` instead."""
     accept_failures: bool = False
-    """Go on without the data that an earlier attempt failed to restore: ``--resume --allow-data-loss``."""
+    """The option was given with ``--resume``, for the losses that earlier attempts have reported."""
     give_up: tuple[str, ...] = ()
     """The sources to go on without. Unlike with ``only``, their pods do not start."""
     done: tuple[str, ...] = ()

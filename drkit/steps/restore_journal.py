@@ -17,6 +17,8 @@ from drkit.common.redaction import mask_document
 from drkit.common.state_files import Journal
 from drkit.common.values import PreciseTimestamp, Value
 from drkit.steps.base import ChangeEntry, RestorePlan, Step
+from drkit.steps.consent import Consent, LossEntry
+from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, read_entries
 from drkit.steps.results import SavedEntry, StepMessage, StepResult, StoredResult, UnrestoredItem
 from drkit.vault.points.archive_names import slug
@@ -72,7 +74,7 @@ class VaultsEntry(Value):
 
 
 RestoreEntry = Annotated[
-    PlanEntry | AttemptEntry | StatusEntry | VaultsEntry | StepMessage | ChangeEntry | SavedEntry,
+    PlanEntry | AttemptEntry | StatusEntry | VaultsEntry | StepMessage | ChangeEntry | SavedEntry | LossEntry,
     Field(discriminator="entry"),
 ]
 
@@ -119,6 +121,17 @@ class RestoreHistory:
             by_id.setdefault(change.revert.id, change.revert)
 
         return list(reversed(by_id.values()))
+
+    def consent(self, request: RestoreRequest) -> Consent:
+        """Return what the next attempt may lose."""
+        if not self.entries:
+            return Consent(is_open=request.allow_data_loss)
+
+        entries: list[LossEntry | StatusEntry] = [entry for entry in self.entries_of(LossEntry) if entry.is_accepted]
+        if request.accept_failures:
+            entries = [*self.entries_of(LossEntry), *self.entries_of(StatusEntry)]
+
+        return Consent(accepted={loss_id for entry in entries for loss_id in entry.loss_ids})
 
     @property
     def source_vaults(self) -> dict[str, str]:

@@ -63,7 +63,7 @@ def try_key(opened: OpenedConfiguration) -> KeyTrial:
     )
 
 
-def require_not_rolled_back(opened: OpenedConfiguration, reporter: Reporter) -> None:
+def require_not_rolled_back(opened: OpenedConfiguration, reporter: Reporter, *, allow_data_loss: bool = False) -> None:
     """Raise ``VaultRolledBack`` if a recovery point was made with a newer configuration.
 
     A vault that does not open is left to the next command, which may use a locked copy instead.
@@ -78,7 +78,12 @@ def require_not_rolled_back(opened: OpenedConfiguration, reporter: Reporter) -> 
         _log.info("cannot compare the configuration with the recovery points: %s", error.message)
         catalog = Catalog(problems=(error,))
 
-    _require_newest(opened, catalog)
+    try:
+        _require_newest(opened, catalog)
+    except VaultRolledBack as error:
+        if not allow_data_loss:
+            raise
+        reporter.warn(f"accepted with --allow-data-loss: {error.message}")
 
     # This is no refusal, because an overwritten Borg key or a single forged point looks the same.
     if any(isinstance(problem, WrongKey) for problem in catalog.problems):

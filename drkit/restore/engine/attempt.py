@@ -26,6 +26,7 @@ from drkit.restore.engine.waiting_pods import report_waiting_pods
 from drkit.restore.workloads.save_sources import carry_over
 from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan, Step
 from drkit.steps.by_hand import check_done
+from drkit.steps.consent import Consent, LossEntry
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import (
     AttemptEntry,
@@ -130,10 +131,11 @@ class Attempt:
 
         context = self._context(plan)
         executor = PlanExecutor(context, self._record, report_waiting_pods)
-        executor.preflight()
+        self._check(executor)
 
         prepare_report_page()
         with protection(context), self._recording(plan):
+            self._close_consent(context.consent)
             self.has_only_recovered = False
             try:
                 executor.run(plan.steps)
@@ -143,6 +145,20 @@ class Attempt:
                 _try_save_report(report, self._backups.reporter)
 
         return report
+
+    def _check(self, executor: PlanExecutor) -> None:
+        """Run the preflight. If it names a loss in a resumed restore, record that, so that the user can accept it."""
+        try:
+            executor.preflight()
+        except DrkitError as error:
+            if error.loss_ids and self._earlier.entries:
+                self._record(LossEntry(loss_ids=error.loss_ids, is_accepted=False))
+            raise
+
+    def _close_consent(self, consent: Consent) -> None:
+        if consent.is_open and consent.accepted:
+            self._record(LossEntry(loss_ids=tuple(sorted(consent.accepted)), is_accepted=True))
+        consent.is_open = False
 
     def revert(self, first: Sequence[Step] = (), *, ends_restore: bool = True) -> RestoreHistory:
         """Run the steps ``first``, play the recorded changes backwards, and return the journal.

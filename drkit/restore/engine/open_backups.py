@@ -24,6 +24,7 @@ from drkit.restore.engine.avoidable_losses import require_past_time
 from drkit.sources.interfaces.restorer import Restorer
 from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
 from drkit.steps.base import RestoreContext, RestorePlan, Step
+from drkit.steps.consent import Consent
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
 from drkit.steps.request import LATEST, RestoreRequest
@@ -184,6 +185,7 @@ class Backups:
             reporter=self.reporter,
             stack=stack,
             site=self.site,
+            consent=Consent(is_open=plan.request.allow_data_loss),
             restore_id=restore_id,
         )
 
@@ -194,6 +196,7 @@ class Backups:
         context.started = frozenset(history.steps)
         context.stopped = history.stopped
         context.results = history.results
+        context.consent = history.consent(plan.request)
         context.reverts = {step.id for step in history.reverts}
         context.saves = history.entries_of(SavedEntry)
         return context

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from drkit.cluster.kube import fields
@@ -38,7 +38,7 @@ from drkit.sources.commands.workload_start import (
 )
 from drkit.sources.interfaces.saved_state import LIVE_DATA, SavedState
 from drkit.sources.volumes.direct_reads import FedProgram, PodFeed
-from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
+from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
 from drkit.steps.results import GivenUp, StepResult
@@ -202,7 +202,7 @@ def _find_ready_pod(call: StepCall, entry: CommandSourceConfig) -> WorkloadPod:
 def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDump:
     """Replace the pod's data with the dump. If the result is refused, the pod reverts to any data that it has saved."""
     source = call.source
-    save = _save_policy(pod, call.context.plan)
+    save = _save_policy(pod, call)
     _log.info("loading %s in pod %s; saving its data first: %s", source.name, fields.name(pod.pod), save)
 
     def send_dump(program: PodProcess) -> None:
@@ -211,7 +211,7 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
         else:
             stream_archive(call.vault, source, program.write, call.task)
 
-    with ExitStack() as stack:
+    with _naming_loss(call), ExitStack() as stack:
         feed = stack.enter_context(PodFeed.open(call, pod.entry.namespace, fields.name(pod.pod), pod.container["name"]))
         pod = replace(pod, feed=feed)
 
@@ -227,11 +227,26 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
         return _judge_load(pod, call, report.texts("refused"), retry=retry, allow_partial=allow_partial)
 
 
-def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
+def _overwriting_id(call: StepCall) -> str:
+    """Return the id of the loss that live records are replaced without a way back, or with a partial result."""
+    return f"overwrite/{call.step.source}"
+
+
+@contextmanager
+def _naming_loss(call: StepCall) -> Iterator[None]:
+    try:
+        yield
+    except SourceFailed as error:
+        if "--allow-data-loss" in error.message:  # replace.sh has only its message to offer the option
+            error.loss_ids = (_overwriting_id(call),)
+        raise
+
+
+def _save_policy(pod: WorkloadPod, call: StepCall) -> SavePolicy:
     """Return whether the pod saves its data before the load. With ``optional``, it loads even if the saving fails."""
+    plan = call.context.plan
     if is_original(pod.pod, plan):
-        # With other sources in the plan, --allow-data-loss may have been given for one of those.
-        accepts_loss = plan.accepts_further_loss and len(plan.sources) == 1
+        accepts_loss = call.context.consent.accepts(_overwriting_id(call))
         is_undo_without_save = plan.policies.swaps_live_data and plan.request.no_save
         return "optional" if accepts_loss or is_undo_without_save else "required"
 
@@ -259,7 +274,7 @@ def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: 
     if lost and not any(counts.values()):
         raise SourceFailed(f"empty after the load: {'; '.join(problems)}")
     if problems and not allow_partial:
-        raise SourceFailed(f"after the load, {'; '.join(problems)} (--allow-data-loss keeps such a result)")
+        raise SourceFailed(f"after the load, {'; '.join(problems)} (--resume --allow-data-loss keeps such a result)")
 
     for problem in problems:
         call.partial(source.name, reason=problem, retry=retry)

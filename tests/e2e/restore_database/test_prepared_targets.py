@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -237,7 +238,7 @@ def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseS
     with pytest.raises(PreflightFailed, match=r"may not restore the settings app\.key$"):
         check_database(undo, must_be_empty=False)
 
-    check_database(undo, must_be_empty=False, allow_data_loss=True)
+    check_database(undo, must_be_empty=False, on_loss=lambda: suppress(PreflightFailed))
 
 
 def test_copy_is_checked_against_the_settings_that_it_keeps(target: CaseServer) -> None:

@@ -25,6 +25,7 @@ from drkit.sources.postgres.restore import load_and_verify, target_database
 from drkit.sources.postgres.restore import roles as restore_roles
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
+from drkit.steps.consent import Consent
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.postgres import LabPostgres
 from tests.support.builders import source
@@ -95,7 +96,8 @@ class CaseBackup:
     def restore(self, access: Access, *, resumed: bool = False, allow_data_loss: bool = False) -> LoadResult:
         """Run the steps up to the publication, and return the result with the warnings of all."""
         target = self.target(access)
-        target_database.check_database(target, must_be_empty=not resumed, allow_data_loss=allow_data_loss)
+        consent = Consent(is_open=allow_data_loss)
+        target_database.check_database(target, must_be_empty=not resumed, on_loss=lambda: consent.checking(print))
         load_and_verify.create_database(target)
         result = self.load(access, resumed=resumed)
         result.warnings += load_and_verify.analyze_database(target)

@@ -162,7 +162,6 @@ def test_gap_is_a_finding_that_has_to_be_accepted(
     accepted = plan_restore(backups, request.replace(allow_data_loss=True))
     assert [planned.source for planned in accepted.sources] == ["database/a"]
     assert gap in accepted.findings
-    assert not accepted.accepts_further_loss
 
 
 def test_unused_backup_in_an_unconfigured_vault_is_no_gap() -> None:
@@ -170,7 +169,7 @@ def test_unused_backup_in_an_unconfigured_vault_is_no_gap() -> None:
 
     plan = _build(backups, only=("database/a",), allow_data_loss=True)
 
-    assert plan.accepts_further_loss
+    assert not plan.losses
 
 
 def test_database_is_not_restored_without_its_roles() -> None:
@@ -315,15 +314,6 @@ def test_concurrent_extraction_into_one_directory_is_refused(tmp_path: Path, mon
 
     monkeypatch.setattr("drkit.sources.interfaces.extraction.stream_archive", write_concurrently)
     assert [path.exists() for path in write()] == [True]
-
-
-def test_accepting_a_missing_source_accepts_no_later_loss() -> None:
-    backups = _planning(source("database/a"), failed("database/b"))
-    plan = _build(backups, point=point_id(NOON), allow_data_loss=True)
-    assert not plan.accepts_further_loss
-    assert not plan.replace(request=plan.request.resumed_with(RestoreRequest())).accepts_further_loss
-    assert plan.replace(request=plan.request.resumed_with(RestoreRequest(allow_data_loss=True))).accepts_further_loss
-    assert _build(backups, point=point_id(NOON), only=("database/a",), allow_data_loss=True).accepts_further_loss
 
 
 def test_accepting_a_missing_source_accepts_no_missing_extension(monkeypatch: pytest.MonkeyPatch) -> None:

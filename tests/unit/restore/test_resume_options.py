@@ -46,12 +46,6 @@ def test_only_a_new_takeover_is_checked_and_confirmed(option: str, monkeypatch: 
     assert "powers off the old machines" in _resume(plan, switch_off=True)[0]
 
 
-def test_accepting_a_failed_recovery_accepts_no_later_failure(execute: Mock) -> None:
-    _resume(make_plan().replace(is_provisional=True), allow_data_loss=True)
-    (plan,) = execute.call_args.args
-    assert not plan.request.accept_failures
-
-
 def test_refused_recovery_does_not_hide_an_interrupted_restore(execute: Mock) -> None:
     earlier = write_journal(make_plan(), restore_id="20260101t120000z-abc123")
     execute.side_effect = TargetNotEmpty("s1 belongs to another restore")

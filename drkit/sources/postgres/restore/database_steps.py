@@ -17,7 +17,7 @@ import logging
 import shlex
 import threading
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -220,14 +220,10 @@ class CreateDatabase(DatabaseStep):
 
     def run(self, call: StepCall) -> CreatedDatabase:
         database = self.target(call)
-        plan = call.context.plan
 
-        # With --allow-data-loss, the preflight ignores a missing extension. If the user gave that option only for the
-        # losses in the plan, such an extension must stop the restore here, where --resume can accept it too.
-        accepts_only_planned_losses = plan.request.allow_data_loss and not plan.accepts_further_loss
-        if self.cluster or accepts_only_planned_losses:
+        if self.cluster:
             # Empty on a retry too: the restore puts nothing under the final name before the load step.
-            check_database(database, must_be_empty=True, allow_data_loss=plan.accepts_further_loss)
+            _check_database(call.context, database, must_be_empty=True)
 
         created = load_and_verify.create_database(database)
         for difference in created.warnings:
@@ -291,7 +287,9 @@ class LoadDatabase(DatabaseStep):
         database = self.find_live(context)
         live_owner = None
         if database:
-            check_database(database, must_be_empty=False, allow_data_loss=request.allow_data_loss)
+            # The preflight follows, and decides about the losses.
+            on_loss = partial(suppress, PreflightFailed) if request.allow_data_loss else nullcontext
+            check_database(database, must_be_empty=False, on_loss=on_loss)
             live_owner = find_owner(current_server(database.destination))
 
         if database is None or live_owner is None:
@@ -432,7 +430,9 @@ class LoadDatabase(DatabaseStep):
 
         if problems := _check_targets(context, loads):
             first = next((error for error in problems if isinstance(error, TargetNotEmpty)), problems[0])
-            raise type(first)("\n".join(error.message for error in problems), first.hint)
+            refusal = type(first)("\n".join(error.message for error in problems), first.hint)
+            refusal.loss_ids = tuple(loss_id for error in problems for loss_id in error.loss_ids)
+            raise refusal
 
     def run(self, call: StepCall) -> LoadedDatabase:
         context = call.context
@@ -444,7 +444,7 @@ class LoadDatabase(DatabaseStep):
 
         # A partial result replaces a live database only if the user has accepted that.
         replaces = not self.is_new_pod_server(context) and replaces_live_database(database)
-        strict = replaces and not context.plan.accepts_further_loss
+        strict = replaces and not context.consent.accepts(self.id, load_and_verify.PARTIAL_LOAD)
         created = next((result for result in call.inputs if isinstance(result, CreatedDatabase)), None)
 
         result = load_and_verify.load_dump(
@@ -584,14 +584,18 @@ def other_name(request: RestoreRequest, database: str) -> str:
     return name or database
 
 
+def _check_database(context: RestoreContext, database: TargetDatabase, *, must_be_empty: bool) -> None:
+    on_loss = partial(context.consent.checking, context.reporter.warn)
+    check_database(database, must_be_empty=must_be_empty, on_loss=on_loss)
+
+
 def _expendable_sources(context: RestoreContext) -> set[str]:
     """Return the sources whose problems must not fail the preflight."""
     expendable = {*context.request.give_up, *context.given_up}
 
-    if context.request.accept_failures:
-        # One server that stays down must not block the others: its steps fail again, and are given up.
-        started = (step for step in context.plan.steps if step.id in context.started)
-        expendable |= {step.source for step in started if step.id not in context.results}
+    # One server that stays down must not block the others: its steps fail again, and are given up.
+    failed = (step for step in context.plan.steps if step.id in context.consent.accepted)
+    expendable |= {step.source for step in failed if step.id not in context.results}
 
     return expendable
 
@@ -630,7 +634,7 @@ def _check_targets(context: RestoreContext, loads: Sequence[LoadDatabase]) -> li
 
         must_be_empty = load.id not in context.started
         try:
-            check_database(database, must_be_empty=must_be_empty, allow_data_loss=context.request.allow_data_loss)
+            _check_database(context, database, must_be_empty=must_be_empty)
         except (TargetNotEmpty, PreflightFailed) as error:
             has_others = len(loads) > 1 or context.plan.mode.is_rebuild
             if has_others and not context.policies.swaps_live_data:  # drkit undo has no such option

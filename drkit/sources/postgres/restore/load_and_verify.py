@@ -82,6 +82,8 @@ from drkit.vault.base import Vault
 
 _log = logging.getLogger(__name__)
 
+PARTIAL_LOAD = "partial-load"
+"""The id of the loss that a live database is replaced with less than its dump. It counts only with a step's id."""
 _LOCK_KEY = 0x64726B6974
 """The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""
 _LOCK_SECONDS = 5.0
@@ -102,7 +104,9 @@ def require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *
     if any(item.needs_privileges for item in refused):
         hint = f"use a dsn of a superuser; or, {hint}"
 
-    raise RestoreFailed(f"{server.display_name}: PostgreSQL refused {reasons}", hint)
+    error = RestoreFailed(f"{server.display_name}: PostgreSQL refused {reasons}", hint)
+    error.loss_ids = (PARTIAL_LOAD,)
+    raise error
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -54,7 +54,6 @@ from drkit.sources.postgres.wal.recovery import RecoveredServer, recover
 from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS
 from drkit.sources.postgres.wal.spool import audit_with_spools, wait_for_archivers
 from drkit.sources.postgres.wal.windows import windows_for
-from drkit.steps import restore_journal
 from drkit.steps.base import RecoveryStep, RestoreContext, StepCall
 from drkit.steps.recovered_points import RECOVERED, create_point_directory, recovered_descriptor
 from drkit.steps.request import RestoreRequest
@@ -107,25 +106,16 @@ class RecoverFromWal(RecoveryStep):
 
 
 def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
-    """Return a recovery that knows which losses the user has accepted.
-
-    That depends on how ``--allow-data-loss`` was given:
-
-    - Together with ``--resume``, it sets ``accept_failures``, and covers the losses that earlier attempts reported.
-    - If the plan has losses of its own, the option was meant for those, and covers none here.
-    - Otherwise it covers the first losses that the recovery finds.
-    """
-    reported_losses = None
-    if context.request.accept_failures:
-        path = restore_journal.open_journal(context.plan.target, context.restore_id).path
-        journal = restore_journal.read_history(path)
-        reported_losses = {loss for entry in journal.entries_of(restore_journal.StatusEntry) for loss in entry.loss_ids}
+    """Return a recovery that knows which losses the user has accepted."""
+    consent = context.consent
 
     vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
     archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
-    request = context.request.replace(allow_data_loss=context.plan.accepts_further_loss)
 
-    recovery = PointInTimeRecovery(archive, context.catalog, request, reported_losses, context.survey)
+    # If the plan has losses of its own, the option was meant for those.
+    request = context.request.replace(allow_data_loss=consent.is_open and not context.plan.losses)
+
+    recovery = PointInTimeRecovery(archive, context.catalog, request, consent.accepted, context.survey)
     return context.stack.enter_context(closing(recovery))
 
 
@@ -160,8 +150,7 @@ class PointInTimeRecovery:
     """The recoveries for one restore.
 
     Args:
-        reported_losses: the ids of the losses that earlier attempts have reported, if the user has accepted losses
-            with ``--resume``. Only those are then accepted. With None, ``request.allow_data_loss`` decides.
+        reported_losses: the ids of the losses that earlier attempts have reported, and that the user has accepted.
     """
 
     def __init__(
@@ -191,7 +180,7 @@ class PointInTimeRecovery:
         """The losses that ``_settle`` has yet to decide on."""
         self._accepted_losses: list[DrkitError] = []
         self._reported_losses = reported_losses or set()
-        self._accepts_any = request.allow_data_loss and reported_losses is None
+        self._accepts_any = request.allow_data_loss
 
         self.warnings: list[str] = []
         self.omitted: list[str] = []

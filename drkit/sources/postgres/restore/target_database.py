@@ -14,7 +14,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property, partial
 from typing import TypeVar
@@ -88,12 +88,17 @@ class TargetDatabase:
         return major_version(self.details.versions.postgresql)
 
 
-def check_database(database: TargetDatabase, *, must_be_empty: bool, allow_data_loss: bool = False) -> None:
+def check_database(
+    database: TargetDatabase,
+    *,
+    must_be_empty: bool,
+    on_loss: Callable[[], AbstractContextManager[object]] = nullcontext,
+) -> None:
     """Check that the dump can be restored into the database, without changing anything.
 
     Args:
         must_be_empty: refuse a load in place if the database has objects. False if an earlier attempt began the load.
-        allow_data_loss: continue although an extension or the original's locale cannot be restored.
+        on_loss: surrounds each check whose refusal the user can accept, such as that for a missing extension.
 
     Raises:
         TargetNotEmpty: the database contains objects.
@@ -105,12 +110,12 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, allow_data_
     with maintenance_session(server) as session:
         _require_primary(session, server)
         _check_versions(session, server, database)
-        if not allow_data_loss:
+        with on_loss():
             _require_extensions(session, server, database)
 
         if not loads_in_place(session, server, database):
             _require_createdb(session, server, database)
-            if not allow_data_loss:
+            with on_loss():
                 _check_new_database(session, server, database)
             return
 
@@ -123,7 +128,7 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, allow_data_
         if must_be_empty:
             require_empty(session, server)
 
-        if not allow_data_loss:
+        with on_loss():
             _check_prepared_database(session, server, database)
 
 
