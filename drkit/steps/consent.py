@@ -33,7 +33,13 @@ class Consent:
     accepted: set[str] = field(default_factory=set)
 
     def accepts(self, *loss_ids: str) -> bool:
-        return self.is_open or self.accepted.issuperset(loss_ids)
+        return self.accepted.issuperset(loss_ids)
+
+    def name_loss(self, loss_id: str, message: str, warn: Callable[[str], None]) -> None:
+        """Tell the user of a loss and accept it, if the option was given at the start and no step has run yet."""
+        if self.is_open and loss_id not in self.accepted:
+            warn(f"accepted with --allow-data-loss: {message}")
+            self.accepted.add(loss_id)
 
     @contextmanager
     def checking(self, warn: Callable[[str], None]) -> Iterator[None]:
@@ -43,10 +49,8 @@ class Consent:
         except PreflightFailed as error:
             # The journal does not mask an id, so that cannot be the message itself.
             loss_id = hashlib.sha256(error.message.encode()).hexdigest()[:16]
+            self.name_loss(loss_id, error.message, warn)
+
             if not self.accepts(loss_id):
                 error.loss_ids = (loss_id,)
                 raise
-
-            if loss_id not in self.accepted:
-                warn(f"accepted with --allow-data-loss: {error.message}")
-                self.accepted.add(loss_id)

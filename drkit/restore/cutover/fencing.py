@@ -93,7 +93,7 @@ class _OldVolumes(Stake):
     def secure(self, call: StepCall) -> None:
         context = call.context
         request = context.request
-        if request.old_is_dead or not (request.replace_servers or request.switch_off):
+        if context.site is None or request.old_is_dead or not (request.replace_servers or request.switch_off):
             return
 
         infrastructure = context.shared(Infrastructure)

@@ -22,6 +22,7 @@ from drkit.restore.move.changed_objects import send_changed_objects
 from drkit.restore.move.old_cluster import StartOldCluster, old_nodes
 from drkit.restore.move.stakes import OLD_WRITERS, STOPPED_CLUSTER
 from drkit.restore.rebuild import install_k3s
+from drkit.sources.interfaces.saved_state import LIVE_DATA
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
@@ -93,6 +94,7 @@ class UpdateObjects(Step):
     action = "update-objects"
     title = "send the objects that have changed since the first backup"
     category = StepCategory.OBJECTS
+    stakes = (LIVE_DATA,)
 
     def run(self, call: StepCall) -> None:
         old_api = connect_cluster(call.context.config.cluster)

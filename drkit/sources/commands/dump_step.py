@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import replace
 
 from drkit.cluster.kube import fields
@@ -117,6 +117,17 @@ class LoadDump(Step):
         if self._has_unsaved_data(call, pod, is_new=is_server_held(pod.api, self.workload, self.source)):
             raise call.context.shared(SavedState).refusal([self.source])
 
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Name the risk of overwriting a live database, if ``--allow-data-loss`` can have been given for no other."""
+        plan = context.plan
+        if plan.mode.is_rebuild or plan.losses or len(plan.sources) != 1:
+            return
+
+        (planned,) = plan.sources
+        risk = f"{planned.source} is overwritten even if its pod cannot save it, or can load only part of the dump"
+        context.consent.name_loss(_overwriting_id(planned.source), risk, context.reporter.warn)
+
     def run(self, call: StepCall) -> LoadedDump | GivenUp:
         retry = call.context.retry_command(self.source)
         try:
@@ -211,7 +222,7 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
         else:
             stream_archive(call.vault, source, program.write, call.task)
 
-    with _naming_loss(call), ExitStack() as stack:
+    with ExitStack() as stack:
         feed = stack.enter_context(PodFeed.open(call, pod.entry.namespace, fields.name(pod.pod), pod.container["name"]))
         pod = replace(pod, feed=feed)
 
@@ -227,26 +238,15 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
         return _judge_load(pod, call, report.texts("refused"), retry=retry, allow_partial=allow_partial)
 
 
-def _overwriting_id(call: StepCall) -> str:
-    """Return the id of the loss that live records are replaced without a way back, or with a partial result."""
-    return f"overwrite/{call.step.source}"
-
-
-@contextmanager
-def _naming_loss(call: StepCall) -> Iterator[None]:
-    try:
-        yield
-    except SourceFailed as error:
-        if "--allow-data-loss" in error.message:  # replace.sh has only its message to offer the option
-            error.loss_ids = (_overwriting_id(call),)
-        raise
+def _overwriting_id(source: str) -> str:
+    return f"overwrite/{source}"
 
 
 def _save_policy(pod: WorkloadPod, call: StepCall) -> SavePolicy:
     """Return whether the pod saves its data before the load. With ``optional``, it loads even if the saving fails."""
     plan = call.context.plan
     if is_original(pod.pod, plan):
-        accepts_loss = call.context.consent.accepts(_overwriting_id(call))
+        accepts_loss = call.context.consent.accepts(_overwriting_id(call.step.source))
         is_undo_without_save = plan.policies.swaps_live_data and plan.request.no_save
         return "optional" if accepts_loss or is_undo_without_save else "required"
 
@@ -274,7 +274,7 @@ def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: 
     if lost and not any(counts.values()):
         raise SourceFailed(f"empty after the load: {'; '.join(problems)}")
     if problems and not allow_partial:
-        raise SourceFailed(f"after the load, {'; '.join(problems)} (--resume --allow-data-loss keeps such a result)")
+        raise SourceFailed(f"after the load, {'; '.join(problems)} (--allow-data-loss keeps such a result)")
 
     for problem in problems:
         call.partial(source.name, reason=problem, retry=retry)

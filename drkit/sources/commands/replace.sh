@@ -62,7 +62,7 @@ keep_copy() {
 # Continue without protection only if the user has accepted that.
 unprotected() {
     print_errors
-    [ "$policy" = optional ] || fail "$1; fix the cause, or overwrite the data anyway with --resume --allow-data-loss"
+    [ "$policy" = optional ] || fail "$1; fix the cause, or overwrite the data anyway with --allow-data-loss"
     warn "$1"
 }
 

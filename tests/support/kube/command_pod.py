@@ -19,6 +19,7 @@ from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.dump_step import LoadDump, LoadedDump
 from drkit.sources.commands.source import CommandSource
+from drkit.steps.consent import Consent
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_findings import PlanCode
 from drkit.vault.points.descriptor import SourceEntry
@@ -145,6 +146,11 @@ class CommandPod:
 
         runner = StepRunner(plan, [entry], {"cluster": self.vault}, api=self)
         runner.results.update(self.earlier_results)
+        runner.context.consent = Consent(is_open=plan.request.allow_data_loss and not is_retry)
+        if plan.request.accept_failures:
+            runner.context.consent.accepted.add(step.id)  # as if the first attempt had reported its failure
+
+        step.preflight(runner.context)
         with runner.context.stack:
             self.result: LoadedDump = runner.run(step, is_retry=is_retry)
         self.warnings += runner.texts("warning")

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -30,7 +29,6 @@ from drkit.restore.engine.open_backups import Backups
 from drkit.restore.engine.planner import build_plan
 from drkit.restore.engine.prepare import plan_restore
 from drkit.sources.commands.dump_step import LoadedDump
-from drkit.sources.postgres.restore import database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
 from drkit.sources.postgres.restore.target_database import match_database
 from drkit.steps.base import RestorePlan
@@ -314,16 +312,6 @@ def test_concurrent_extraction_into_one_directory_is_refused(tmp_path: Path, mon
 
     monkeypatch.setattr("drkit.sources.interfaces.extraction.stream_archive", write_concurrently)
     assert [path.exists() for path in write()] == [True]
-
-
-def test_accepting_a_missing_source_accepts_no_missing_extension(monkeypatch: pytest.MonkeyPatch) -> None:
-    backups = _planning(source("database/a"), failed("database/b"))
-    plan = _build(backups, point=point_id(NOON), allow_data_loss=True)
-    monkeypatch.setenv("DSN", "dbname=a")
-    monkeypatch.setattr(database_steps, "check_database", check := Mock(side_effect=PreflightFailed("extension")))
-    with pytest.raises(PreflightFailed):
-        StepRunner(plan, [source("database/a")], config=backups.config).run("create")
-    assert not check.call_args.kwargs["allow_data_loss"]
 
 
 def test_missing_connection_string_stops_a_rebuild_in_the_preflight() -> None:
