@@ -37,7 +37,12 @@ GIVE_UP = ("restore", "teardown", "--to=new-cluster", "--confirm=k3s")
 
 
 @pytest.mark.parametrize(
-    ("megabytes", "mode"), [(20, "etcd"), pytest.param(1000, "manifests", marks=pytest.mark.hours)]
+    ("megabytes", "mode"),
+    [
+        (20, "etcd"),
+        pytest.param(20, "manifests", marks=pytest.mark.hours),
+        pytest.param(1000, "etcd", marks=pytest.mark.hours),
+    ],
 )
 def test_move_loses_no_write(
     owner: Site, network: HollowNetwork, record_property: Callable[[str, object], None], megabytes: int, mode: str
