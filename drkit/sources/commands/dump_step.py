@@ -38,7 +38,7 @@ from drkit.sources.commands.workload_start import (
 )
 from drkit.sources.interfaces.saved_state import LIVE_DATA, SavedState
 from drkit.sources.volumes.direct_reads import FedProgram, PodFeed
-from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
+from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
 from drkit.steps.results import GivenUp, StepResult
@@ -116,6 +116,17 @@ class LoadDump(Step):
         pod = find_target_pod(call, source_config(call.context, self.source, self.workload))
         if self._has_unsaved_data(call, pod, is_new=is_server_held(pod.api, self.workload, self.source)):
             raise call.context.shared(SavedState).refusal([self.source])
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Name the risk of overwriting a live database, if ``--allow-data-loss`` can have been given for no other."""
+        plan = context.plan
+        if plan.mode.is_rebuild or plan.losses or len(plan.sources) != 1:
+            return
+
+        (planned,) = plan.sources
+        risk = f"{planned.source} is overwritten even if its pod cannot save it, or can load only part of the dump"
+        context.consent.name_loss(_overwriting_id(planned.source), risk, context.reporter.warn)
 
     def run(self, call: StepCall) -> LoadedDump | GivenUp:
         retry = call.context.retry_command(self.source)
@@ -202,7 +213,7 @@ def _find_ready_pod(call: StepCall, entry: CommandSourceConfig) -> WorkloadPod:
 def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDump:
     """Replace the pod's data with the dump. If the result is refused, the pod reverts to any data that it has saved."""
     source = call.source
-    save = _save_policy(pod, call.context.plan)
+    save = _save_policy(pod, call)
     _log.info("loading %s in pod %s; saving its data first: %s", source.name, fields.name(pod.pod), save)
 
     def send_dump(program: PodProcess) -> None:
@@ -227,11 +238,15 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
         return _judge_load(pod, call, report.texts("refused"), retry=retry, allow_partial=allow_partial)
 
 
-def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
+def _overwriting_id(source: str) -> str:
+    return f"overwrite/{source}"
+
+
+def _save_policy(pod: WorkloadPod, call: StepCall) -> SavePolicy:
     """Return whether the pod saves its data before the load. With ``optional``, it loads even if the saving fails."""
+    plan = call.context.plan
     if is_original(pod.pod, plan):
-        # With other sources in the plan, --allow-data-loss may have been given for one of those.
-        accepts_loss = plan.accepts_further_loss and len(plan.sources) == 1
+        accepts_loss = call.context.consent.accepts(_overwriting_id(call.step.source))
         is_undo_without_save = plan.policies.swaps_live_data and plan.request.no_save
         return "optional" if accepts_loss or is_undo_without_save else "required"
 
