@@ -9,7 +9,7 @@ The pods keep serving meanwhile. Those that must not go on are ended only when t
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from operator import attrgetter
 from pathlib import PurePosixPath
@@ -31,14 +31,16 @@ from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.rebuild.node_steps import StartApi
 from drkit.restore.repair.living_nodes import delete_pods, living_node, repair_of
 from drkit.restore.repair.stakes import SURVIVING_DATA
-from drkit.restore.workloads.node_data import LOCAL_PATH, end_containers, find_directories, list_pods, stop_primaries
+from drkit.restore.workloads.node_data import LOCAL_PATH, end_pods, find_directories, list_pods
 from drkit.sources.volumes.steps import claim_path
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.repair import DataDirectory, ExaminedNode
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.gate.data_users import claims_of
 
 _BINDINGS: Final = [f"/apis/rbac.authorization.k8s.io/v1/{kind}" for kind in ("rolebindings", "clusterrolebindings")]
+_PROXY_GRACE_SECONDS: Final = 2
 _POD_SPEC: Final = ("spec", "template", "spec")
 _POD_SUFFIXES: Final = {
     "StatefulSet": r"-\d+",
@@ -352,8 +354,9 @@ def _find_primaries(call: StepCall, api: KubeApi, claims: Iterable[Object]) -> I
 def end_unknown_pods(call: StepCall, nodes: Iterable[ExaminedNode]) -> None:
     """End the pods that the datastore does not have. A kubelet would start their predecessors beside them."""
     known = {pod["metadata"]["uid"] for pod in list_if_served(admin_api(call), PODS.path)}
+    connections = [living_node(call, node) for node in nodes]
 
-    _end_pods(call, nodes, lambda uid: uid not in known)
+    end_pods([(connection, list_pods(connection) - known) for connection in connections])
 
 
 class RestartWatchers(Step):
@@ -373,23 +376,19 @@ class RestartWatchers(Step):
         accounts = _accounts_with_roles(api)
         backup_time = _backup_time(call.context)
 
-        watchers = set()
+        with_data = set()
+        without_data = set()
         for pod in list_if_served(api, PODS.path):
             is_restored = datetime.fromisoformat(pod["metadata"]["creationTimestamp"]) <= backup_time
             if is_restored and not accounts.isdisjoint(_identities(pod)):
-                watchers.add(pod["metadata"]["uid"])
+                (with_data if claims_of(pod) else without_data).add(pod["metadata"]["uid"])
 
-        _end_pods(call, repair_of(call.context).survivors, lambda uid: uid in watchers)
-
-
-def _end_pods(call: StepCall, nodes: Iterable[ExaminedNode], is_chosen: Callable[[str], bool]) -> None:
-    connections = [living_node(call, node) for node in nodes]
-    pods = [set(filter(is_chosen, list_pods(connection))) for connection in connections]
-
-    # The primaries go first. If an operator promotes a standby afterwards, that one has every row.
-    with process.thread_pool(max(len(connections), 1), "end-pods") as pool:
-        list(pool.map(stop_primaries, connections, pods))
-        list(pool.map(end_containers, connections, pods))
+        # A proxy refuses new connections while it waits for its old ones, so its grace period would be an outage.
+        nodes = [living_node(call, node) for node in repair_of(call.context).survivors]
+        with process.thread_pool(2, "watchers") as pool:
+            databases = pool.submit(end_pods, [(node, with_data) for node in nodes])
+            end_pods([(node, without_data) for node in nodes], grace_seconds=_PROXY_GRACE_SECONDS)
+            databases.result()
 
 
 def _accounts_with_roles(api: KubeApi) -> set[str]:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from drkit.backup.prune.run import RESUME_PERIOD
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
@@ -102,6 +102,11 @@ def repair_cluster(
             obsolete = error.message
             _give_up(open_backups(site, request, reporter), _find_unfinished(site), obsolete)
             continue
+        except DrkitError as error:
+            unfinished = _find_unfinished(site)
+            if unfinished and unfinished.has_changes and not unfinished.destroyed:
+                error.add_hint("to take the repair back instead: drkit restore teardown")
+            raise
 
         if report:
             result = RepairResult(proposal=due.proposal, nodes=report, data=_read_data_report(report))

@@ -1,13 +1,14 @@
 """The data on one node, whatever its role: finding it and stopping its writers over SSH, without the API server."""
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from operator import itemgetter
 from pathlib import PurePosixPath
 from typing import Final
 
 from drkit.cluster.k3s import DATA_DIRECTORY
 from drkit.cluster.nodes.base import Node
+from drkit.common import process
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.restore.rebuild import install_k3s
@@ -21,6 +22,8 @@ from drkit.vault.points.descriptor import SourceEntry
 LOCAL_PATH: Final = re.compile(r"(?P<volume>pvc-[0-9a-f-]{36})_(?P<namespace>[a-z0-9-]+)_(?P<claim>[a-z0-9.-]+)")
 """How the local-path provisioner names a directory."""
 
+GRACE_SECONDS: Final = 30
+"""How long a container may take to write what it has in memory."""
 _END_SECONDS: Final = 600.0
 
 # The arguments are directories. Prints the time of the last change and the path of each directory in them.
@@ -31,21 +34,20 @@ done
 """
 
 # Prints the processes of the pods with the given UIDs, which have a cgroup each. systemd writes "-" as "_".
-_PROCESSES_FUNCTION: Final = """
-processes() {
-    for uid; do
-        find /sys/fs/cgroup -name cgroup.procs \\( -path "*pod$uid*" -o -path "*pod$(echo "$uid" | tr - _)*" \\) \\
-            -exec cat {} + 2>/dev/null
-    done
-}
+_PROCESSES_SCRIPT: Final = """
+for uid; do
+    find /sys/fs/cgroup -name cgroup.procs \\( -path "*pod$uid*" -o -path "*pod$(echo "$uid" | tr - _)*" \\) \\
+        -exec cat {} + 2>/dev/null
+done
+exit 0
 """
 
-# Gives each PostgreSQL primary in these pods a fast shutdown. It sends all its WAL to the standbys before it exits.
-_STOP_PRIMARIES_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
-for pid in $(processes "$@"); do
+# Gives each PostgreSQL primary among the processes a fast shutdown. It sends all its WAL to the standbys before it exits.
+_STOP_PRIMARIES_SCRIPT: Final = """
+for pid; do
     data=/proc/$pid/cwd
     [ -f "$data/postmaster.pid" ] && ! [ -e "$data/standby.signal" ] || continue
-    pid_in_pod=$(awk '$1 == "NSpid:" {{ print $NF }}' "/proc/$pid/status")
+    pid_in_pod=$(awk '$1 == "NSpid:" { print $NF }' "/proc/$pid/status")
     [ "$(head -n 1 "$data/postmaster.pid")" = "$pid_in_pod" ] || continue
 
     kill -INT "$pid"
@@ -56,25 +58,25 @@ for pid in $(processes "$@"); do
 done
 """
 
-# A running kubelet starts the containers again at once, so only the present processes are awaited. The pause
-# container stays, and with it the pod's address.
-_END_CONTAINERS_SCRIPT: Final = f"""{_PROCESSES_FUNCTION}
-running() {{
+# The pause container stays, and with it the pod's address. $1: the grace period in seconds; then the processes.
+_END_PROCESSES_SCRIPT: Final = """
+running() {
     for pid; do
         grep -qvE '^[0-9]+ \\((pause\\)|.*\\) Z)' "/proc/$pid/stat" 2>/dev/null && echo "$pid"
     done
-}}
+}
 
-left=$(running $(processes "$@"))
+deadline=$(($(date +%s) + $1))
+shift
+left=$(running "$@")
 [ -z "$left" ] || kill -TERM $left 2>/dev/null
-for tenth in $(seq 600); do
-    left=$(running $left)
-    [ "$left" ] || exit 0
-    [ "$tenth" -lt 300 ] || kill -KILL $left 2>/dev/null
-    sleep 0.1
+
+while left=$(running $left); [ "$left" ]; do
+    overdue=$(($(date +%s) - deadline))
+    [ "$overdue" -lt 0 ] || kill -KILL $left 2>/dev/null
+    [ "$overdue" -lt 30 ] || { echo 'some pods do not stop' >&2; exit 1; }
+    sleep 0.2
 done
-echo 'some pods do not stop' >&2
-exit 1
 """
 
 
@@ -134,22 +136,27 @@ def list_pods(node: Node) -> set[str]:
     return {name for name in names if re.fullmatch("[0-9a-f-]{36}", name)}
 
 
-def stop_primaries(node: Node, pods: Iterable[str]) -> None:
-    """Shut down the PostgreSQL primaries in the pods with these UIDs, so that their standbys have every row."""
-    install_k3s.run_script(node, _STOP_PRIMARIES_SCRIPT, *sorted(pods), deadline=_END_SECONDS)
+def end_pods(pods: Sequence[tuple[Node, Collection[str]]], *, grace_seconds: int = GRACE_SECONDS) -> None:
+    """End the containers of the pods with these UIDs, on all their nodes at once."""
 
+    def run_on_each(script: str, arguments: Iterable[Sequence[str]]) -> list[str]:
+        with process.thread_pool(max(len(pods), 1), "end-pods") as pool:
+            runs = [
+                pool.submit(install_k3s.run_script, node, script, *words, deadline=_END_SECONDS)
+                for (node, _uids), words in zip(pods, arguments, strict=True)
+            ]
+            return [run.result() for run in runs]
 
-def end_containers(node: Node, pods: Iterable[str]) -> None:
-    """End the containers of the pods with these UIDs. They get 30 seconds to write what they have in memory."""
-    install_k3s.run_script(node, _END_CONTAINERS_SCRIPT, *sorted(pods), deadline=_END_SECONDS)
+    # A running kubelet starts the containers again at once, so their processes are listed only once.
+    processes = [listing.split() for listing in run_on_each(_PROCESSES_SCRIPT, (sorted(uids) for _node, uids in pods))]
+
+    # The primaries go first. If an operator promotes a standby afterwards, that one has every row.
+    run_on_each(_STOP_PRIMARIES_SCRIPT, processes)
+    run_on_each(_END_PROCESSES_SCRIPT, ([str(grace_seconds), *pids] for pids in processes))
 
 
 def stop_node(node: Node, role: Role) -> None:
     """Stop k3s for good, and end its pods in such a way that their files have all that they have acknowledged."""
     install_k3s.stop_k3s(node, role)
-
-    pods = list_pods(node)
-    stop_primaries(node, pods)
-    end_containers(node, pods)
-
+    end_pods([(node, list_pods(node))])
     install_k3s.disable_k3s(node, role)
