@@ -42,7 +42,7 @@ done
 exit 0
 """
 
-# Gives each PostgreSQL primary among the processes a fast shutdown. It sends all its WAL to the standbys before it exits.
+# Gives each PostgreSQL primary among the processes a fast shutdown, in which it sends all its WAL to the standbys.
 _STOP_PRIMARIES_SCRIPT: Final = """
 for pid; do
     data=/proc/$pid/cwd
