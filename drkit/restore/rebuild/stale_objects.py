@@ -296,7 +296,9 @@ def _recreate_objects(
     objects: ObjectsByKind, request: CleanupRequest, lost_claims: _Names, by_record: Mapping[str, Object]
 ) -> Iterator[Operation]:
     """Create the recorded volumes, and then the claims. If an object exists again, delete its record instead."""
-    existing_claims = {fields.namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
+    # An interrupted run may have deleted a claim, and not yet its finalizer.
+    lasting_claims = [claim for claim in objects[CLAIMS] if not _is_terminating(claim)]
+    existing_claims = {fields.namespaced_name(claim) for claim in lasting_claims} - lost_claims
     existing_volumes = {fields.namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
     existing = existing_claims | existing_volumes
 

@@ -10,7 +10,7 @@ from drkit.backup.recovery_key.install import move_to_disk
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube.kubeconfig import API_SERVER_NAME, load_kubeconfig, render_kubeconfig
 from drkit.common import state
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.text_format import join_host_port
 from drkit.config import loader
 from drkit.config.references import KeyPath
@@ -151,6 +151,8 @@ class LoadLostData(Step):
         except DrkitError as error:
             error.add_hint(f"the nodes are repaired; to finish, run: {context.plan.command}")
             error.explains_resume = True
+            if error.loss_ids or isinstance(error, PreflightFailed):
+                error.loss_ids = (self.id,)
             raise
 
         finished = _find_own_undo(context)
@@ -164,10 +166,8 @@ class LoadLostData(Step):
         if not loads or (earlier and earlier.finished):
             return
 
-        # The repair's own --allow-data-loss was for the losses that its plan has named.
-        has_named_loss = call.is_retry and self.id not in context.stopped
         request = RestoreRequest(
-            from_vault=context.request.from_vault, allow_data_loss=context.request.accept_failures and has_named_loss
+            from_vault=context.request.from_vault, allow_data_loss=context.consent.accepts(self.id)
         )
 
         site = open_site(_config_file(context), purpose=Purpose.RESTORE)

@@ -17,7 +17,7 @@ from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_host_port
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, poll, wait_for
-from drkit.restore.cutover.fencing import FencedCluster
+from drkit.restore.cutover.fencing import FencedCluster, power_off_old_machines
 from drkit.restore.cutover.floating_ips import move_floating_ips
 from drkit.restore.rebuild import cluster_api, install_k3s
 from drkit.restore.rebuild.datastore import (
@@ -132,9 +132,10 @@ class FenceNodes(Step):
         context = call.context
         record_fence(call)
 
-        infrastructure = context.shared(Infrastructure)
-        statuses = infrastructure.provider.fence(infrastructure.desired)
+        statuses = power_off_old_machines(call)
         off = {status.name for status in statuses if status.off}
+
+        infrastructure = context.shared(Infrastructure)
         reused = infrastructure.provider.machine_addresses(infrastructure.desired)
         stopped = {saved.node for saved in context.saves}
 

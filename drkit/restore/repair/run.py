@@ -113,7 +113,7 @@ def repair_cluster(
         if result and report and not _has_only_restarted(result):
             return result
 
-    raise PreflightFailed(f"the repair was given up: {obsolete or 'it has not helped'}", "run drkit restore again")
+    raise PreflightFailed(f"the repair was given up: {obsolete or 'it has not helped'}", "run `drkit restore` again")
 
 
 def _has_only_restarted(result: RepairResult) -> bool:

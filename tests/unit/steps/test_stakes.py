@@ -130,8 +130,10 @@ LIVING = {
 """The functions and methods that reach machines which were there before the restore."""
 ONLY_IN_NEW_CLUSTERS = ("drkit.restore.rebuild.", "drkit.restore.gitops.rebuild_steps", "drkit.target.gate.")
 """In a running cluster, these steps have a read-only API."""
-HARMLESS = {"AdminApi", "NodeSetups", "TargetMachines", "NodeFeed"}
-"""These log in to a living node only to read its kubeconfig or its settings. The last one serves only new nodes."""
+HARMLESS = {"AdminApi", "NodeSetups", "TargetMachines"}
+"""These log in to a living node only to read its kubeconfig or its settings."""
+NOT_FOLLOWED = ("drkit.target.providers", "drkit.sources.volumes.direct_reads")
+"""A provider's methods are in ``LIVING``, and only new nodes read from the vault."""
 ONLY_ON_THIS_MACHINE = {"RecoverFromWal"}
 _FOLLOWED = (
     "drkit.restore",
@@ -161,7 +163,7 @@ def names_and_callees(code: Any) -> tuple[frozenset[str], tuple[Any, ...]]:
             mentioned.append(getattr(owner, node.attr, None))
 
     functions = [value for value in mentioned if inspect.isfunction(value) or inspect.isclass(value)]
-    functions = [value for value in functions if not value.__module__.startswith("drkit.target.providers")]
+    functions = [value for value in functions if not value.__module__.startswith(NOT_FOLLOWED)]
     own = [value for value in functions if value.__module__.startswith(_FOLLOWED) and value.__name__ not in HARMLESS]
     return frozenset(called), tuple(value for value in own if not (inspect.isclass(value) and issubclass(value, Step)))
 

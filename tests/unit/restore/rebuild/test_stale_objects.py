@@ -140,9 +140,9 @@ def test_restore_is_recorded_first_and_no_workload_is_edited() -> None:
     assert not [subject for _, subject in others if subject.startswith(("Deployment", "ReplicaSet", "CronJob"))]
 
 
-def test_finalizers_are_removed_before_deletion() -> None:
+def test_finalizers_are_removed_after_the_deletion() -> None:
     operations = planned_operations(*OBJECTS)
-    assert operations.index(("patch", "Node srv1")) == operations.index(("delete", "Node srv1")) - 1
+    assert operations.index(("patch", "Node srv1")) == operations.index(("delete", "Node srv1")) + 1
     assert ("patch", "CSINode srv1") not in operations
 
 
@@ -160,6 +160,12 @@ def test_lost_claim_is_recorded_and_recreated_unbound() -> None:
     assert record.content
     assert recreate.content
     assert plan_cleanup(by_kind(record.content), SKIP_DB_CLAIM).operations[-1] == recreate  # after a crash
+
+    half_deleted = bound_claim("files", "pv-1")
+    half_deleted["metadata"]["deletionTimestamp"] = OLD
+    objects = by_kind(record.content, half_deleted, local_volume("pv-1", "files"))
+    assert plan_cleanup(objects, SKIP_DB_CLAIM).operations[-1] == recreate
+
     assert recreate.content["spec"] == {"storageClassName": "local-path", "accessModes": ["ReadWriteOnce"]}
     assert "annotations" not in recreate.content["metadata"]
 
@@ -179,7 +185,7 @@ def test_terminating_objects_are_deleted_but_not_reported_or_recreated() -> None
     selected = plan_cleanup(by_kind(node, pod, unmanaged, claim, local_volume("pv-1", "files")), SKIP_DB_CLAIM)
     found = [(operation.verb, operation.description) for operation in selected.operations]
     for subject in ("Node srv1", "Pod app/nightly-1-abc", "PersistentVolumeClaim app/files"):
-        assert found.index(("patch", subject)) == found.index(("delete", subject)) - 1
+        assert found.index(("patch", subject)) == found.index(("delete", subject)) + 1
     assert ("delete", "Pod app/by-hand") in found
     assert ("apply", "PersistentVolumeClaim app/files") not in found
     assert (selected.lost, selected.warnings) == ((), ())
@@ -291,7 +297,9 @@ def test_network_volume_stays_bound_unless_it_is_replaced() -> None:
     volume["spec"] = {"csi": {"driver": "csi.hetzner.cloud"}, "claimRef": volume["spec"]["claimRef"]}
     objects = by_kind(volume, bound_claim("files", "pv"))
     assert not plan_cleanup(objects, REQUEST).lost
-    *_, deleted, created = plan_cleanup(objects, replace(REQUEST, replaced_volumes=frozenset({"pv"}))).operations
+    *_, deleted, _finalizer, created = plan_cleanup(
+        objects, replace(REQUEST, replaced_volumes=frozenset({"pv"}))
+    ).operations
     assert (deleted.verb, deleted.description) == ("delete", "PersistentVolume pv")
     assert created.content is not None
     assert "volumeName" not in created.content["spec"]
