@@ -27,7 +27,9 @@ OBJECTS = "Kubernetes objects"
 ROLL_BACK = "--roll-back-datastore"
 
 _SETTING = re.compile(r"(ConfigMap|Secret) \S+ value=")
-_STOPS_EVERY_APPLICATION = re.compile(r"applications stop|the old cluster serves again|: every application may be")
+_STOPS_EVERY_APPLICATION = re.compile(
+    r"all applications are down|the old cluster serves again|: every application may be"
+)
 """How the question of a move, and those of a teardown, state their outage."""
 
 

@@ -7,7 +7,6 @@ A server has its public IPv4 and IPv6 addresses on ``eth0``, behind its firewall
 
 from __future__ import annotations
 
-import json
 import subprocess
 import tempfile
 from collections import defaultdict
@@ -15,8 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from ipaddress import IPv6Network
-from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from ruamel.yaml import YAML
@@ -31,16 +29,12 @@ from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.hollow.balancers import PRIVATE_RANGE, PRIVATE_ROUTES, HollowBalancer
 from tests.support.hollow.host_programs import install
 from tests.support.hollow.servers import (
-    _PATH,
     SWITCH,
     HollowNetwork,
     HollowServer,
-    _listens_for_ssh,
-    _plug_in,
     run_script,
 )
 from tests.support.k3s.hosts import BIN, USER_DATA
-from tests.support.waiting import until
 
 PRIVATE_INTERFACE = "eth1"
 """Hetzner's images call it ``enp7s0``. It is a veth here, which drkit takes for a pod's unless it has such a name."""
@@ -84,7 +78,7 @@ class HollowBackend(MemoryBackend):
 
         spec = self.specs[server_id]
         earlier = self.servers.get(server_id)
-        server = self._boot_again(earlier) if earlier else self._network.boot(spec.name, spec.addresses.public)
+        server = self._network.boot_again(earlier) if earlier else self._network.boot(spec.name, spec.addresses.public)
         server.run(f"""
             ip address add {IPv6Network(spec.addresses.ipv6_network)[1]}/64 dev eth0 nodad
             ip route add default via fe80::1 dev eth0""")
@@ -104,23 +98,6 @@ class HollowBackend(MemoryBackend):
             _run_cloud_init(server, spec.user_data)
 
         super().start(server_id)
-
-    def _boot_again(self, stopped: HollowServer) -> HollowServer:
-        """Repeat the command of the first boot, which names the disks."""
-        argv = cast("list[str]", stopped._sandbox.args)
-        _empty_cgroup(Path(argv[argv.index("/sys/fs/cgroup") - 1]))
-
-        sandbox = subprocess.Popen(argv, stdout=subprocess.PIPE, env={"PATH": _PATH})
-        assert sandbox.stdout is not None
-        self._clean_up.callback(sandbox.stdout.close)
-
-        server = replace(stopped, pid=json.loads(sandbox.stdout.readline())["child-pid"], _sandbox=sandbox)
-        self._clean_up.callback(server.lose)
-
-        _announce_addresses(server)
-        _plug_in(server)
-        until(lambda: _listens_for_ssh(server), every=0.1)
-        return server
 
     def stop(self, server_id: int) -> None:
         if server_id in self.running:
@@ -186,15 +163,6 @@ def serve_hollow_api(
         patch.setattr(http_server, "start_volume_action", act_on_volume)
         with http_server.serve_api(backend, TOKEN) as api:
             yield api, backend
-
-
-def _empty_cgroup(cgroup: Path) -> None:
-    """Wait for the processes of the last boot, and remove what their systemd has set up."""
-    until(lambda: "populated 0" in (cgroup / "cgroup.events").read_text(), every=0.1)
-    run_script(f"find {cgroup} -mindepth 1 -depth -type d -delete")
-
-    for controller in (cgroup / "cgroup.subtree_control").read_text().split():
-        (cgroup / "cgroup.subtree_control").write_text(f"-{controller}")
 
 
 def _announce_addresses(server: HollowServer) -> None:
