@@ -69,6 +69,7 @@ from drkit.cli.restore_options import (
 from drkit.common.config_location import config_candidates
 from drkit.common.config_option import resuming_with
 from drkit.common.errors import UsageError
+from drkit.common.findings import Severity
 
 if TYPE_CHECKING:
     from drkit.steps.request import RestoreRequest
@@ -317,6 +318,7 @@ def teardown(
     """
     from drkit.cli.restore_output import reporting
     from drkit.restore.teardown import find_revertible_repair, revert_repair, tear_down
+    from drkit.setup.adoption.adopt_cluster import protect_again
     from drkit.setup.adoption.switch_config import revert_config
     from drkit.vault.site import open_site
 
@@ -331,6 +333,12 @@ def teardown(
 
         result = revert_repair(site, repair, ask, progress) if repair else tear_down(site, to, ask, progress)
 
+        if repair and not repair.removed:
+            for finding in protect_again(site.file, progress):
+                progress.note(
+                    finding.message if finding.severity is Severity.OK else f"{finding.message}; {finding.hint}"
+                )
+
         # If the deleted cluster was adopted, drkit.yaml still names it, and has to be rewritten.
         if revert_config(site.file, result.restore):
             progress.warn(
@@ -344,6 +352,6 @@ def teardown(
 
     print_lines(f"{resource.kind} {resource.name}: {resource.outcome}" for resource in result.resources)
     if repair:
-        print_line(f"the repair {result.restore} is taken back; now run: drkit backup")
+        print_line(f"the repair {result.restore} is taken back")
     else:
         print_line(f"restore {result.restore} to {to}: {'destroyed' if result.resources else 'nothing to remove'}")

@@ -25,8 +25,8 @@ class Leftover(Value):
     since: Timestamp = Field(default_factory=lambda: datetime.now(UTC))
     point: str = ""
     """The backup that has it; empty if there is none."""
-    saved_at: int = 0
-    """That backup has all that is older than this time of the node, in seconds since 1970."""
+    saved_at: str = ""
+    """When that backup began, on the node's clock."""
 
     @property
     def name(self) -> str:

@@ -121,7 +121,7 @@ class Repair(Value):
     nodes: tuple[ExaminedNode, ...]
     data: LostData = LostData()
     stranded: tuple[str, ...] = ()
-    """The workloads that select only lost nodes. Empty if the API server does not work."""
+    """The workloads that can run only on lost nodes. Empty if the API server does not work."""
     directories: tuple[DataDirectory, ...] = ()
     """Where the nodes have volumes, as far as the API server and the backups know."""
     working: tuple[str, ...] = ()

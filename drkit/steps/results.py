@@ -132,6 +132,8 @@ class SavedEntry(Value):
     sources: tuple[str, ...]
     node: str = ""
     """The node that had the data, if the stake is one node."""
+    node_time: str = ""
+    """When the save began, on that node's clock."""
     is_carried_over: bool = False
     """Later steps read these sources from this point, and not from the planned one."""
 

@@ -191,6 +191,27 @@ def selects_node(pod_spec: Object, node: NodeView) -> bool:
     return has_name and has_labels and has_affinity
 
 
+def eligible_nodes(pod_spec: Object, nodes: Iterable[NodeView]) -> list[NodeView]:
+    """Return the nodes that a pod selects, and whose permanent taints it tolerates."""
+    selected = [node for node in nodes if selects_node(pod_spec, node)]
+    return [node for node in selected if all(_tolerates(pod_spec, taint) for taint in node.permanent_taints)]
+
+
+def _tolerates(pod_spec: Object, taint: NodeTaint) -> bool:
+    if taint.effect == "PreferNoSchedule":
+        return True
+
+    return any(_matches_taint(toleration, taint) for toleration in fields.items(pod_spec, "tolerations"))
+
+
+def _matches_taint(toleration: Object, taint: NodeTaint) -> bool:
+    has_key = fields.text(toleration, "key") in {"", taint.key}
+    has_value = fields.text(toleration, "operator") == "Exists" or fields.text(toleration, "value") == taint.value
+    has_effect = fields.text(toleration, "effect") in {"", taint.effect}
+
+    return has_key and has_value and has_effect
+
+
 def required_node_terms(pod_spec: Object) -> list[Object]:
     """Return the terms of a pod's required node affinity. A node has to match one of them."""
     return fields.items(pod_spec, "affinity", "nodeAffinity", REQUIRED_AFFINITY, "nodeSelectorTerms")

@@ -12,12 +12,11 @@ from drkit.cluster.workloads.cluster_pods import ClusterPods, workload_of
 from drkit.common.errors import DrkitError, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
-from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.cutover.old_cluster import recorded_nodes
 from drkit.restore.rebuild import install_k3s
 from drkit.sources.interfaces.saved_state import LIVE_DATA
-from drkit.sources.interfaces.source_discovery import DiscoveryCall, start_discovery
+from drkit.sources.interfaces.source_discovery import discover_all
 from drkit.sources.kinds import allow_writes, discover_sources
 from drkit.steps.base import RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.executor import unrecorded_call
@@ -34,11 +33,6 @@ from drkit.target.infrastructure import Infrastructure
 
 _START_SECONDS = 600.0
 """How long the old cluster may take to boot, and to start its database servers."""
-
-
-def discover_all(config: Config) -> DiscoveryCall:
-    """Return a discovery that also finds the data that backups leave out."""
-    return replace(start_discovery(config), includes_skipped=True)
 
 
 def old_nodes(call: StepCall) -> list[NodeView]:

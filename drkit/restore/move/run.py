@@ -14,9 +14,10 @@ from drkit.restore.engine.assess_plan import find_unfinished_rebuild, require_re
 from drkit.restore.engine.attempt import Attempt, start_attempt
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.report import RestoreReport
-from drkit.restore.move.old_cluster import StartOldCluster, discover_all
+from drkit.restore.move.old_cluster import StartOldCluster
 from drkit.restore.move.steps import MOVE
 from drkit.restore.workloads.save_sources import store_all
+from drkit.sources.interfaces.source_discovery import discover_all
 from drkit.sources.kinds import discover_sources, report_inventory
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest

@@ -12,9 +12,10 @@ from drkit.common import stall_timer
 from drkit.common.errors import DrkitError
 from drkit.restore.cutover.fencing import Fence
 from drkit.restore.move.changed_objects import has_changed_since_saved, send_changed_objects
-from drkit.restore.move.old_cluster import StartOldCluster, discover_all, stop_applications
+from drkit.restore.move.old_cluster import StartOldCluster, stop_applications
 from drkit.restore.workloads.save_sources import save_sources
 from drkit.sources.interfaces.source import Source
+from drkit.sources.interfaces.source_discovery import discover_all
 from drkit.sources.kinds import content_of, discover_sources, stop_writes
 from drkit.steps.base import RestoreContext, Stake, StepCall
 from drkit.steps.results import FinalPoint

@@ -431,7 +431,9 @@ def enable_k3s(node: Node, role: Role) -> None:
 
 def stop_k3s(node: Node, role: Role) -> None:
     """Stop k3s. Its pods keep running."""
-    run_script(node, 'systemctl stop "$1"', UNITS[role], deadline=_START_SECONDS)
+    run_script(
+        node, 'systemctl stop "$1" && { systemctl reset-failed "$1" || true; }', UNITS[role], deadline=_START_SECONDS
+    )
 
 
 def disable_k3s(node: Node, role: Role) -> None:

@@ -18,7 +18,7 @@ from drkit.cluster.kube.connect import bound_to, connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes import inventory
 from drkit.cluster.topology import ClusterTopology, recorded_pools
-from drkit.cluster.views.nodes import ETCD_LABEL, HOSTNAME_LABEL, NodeView, selects_node
+from drkit.cluster.views.nodes import ETCD_LABEL, HOSTNAME_LABEL, NodeView, eligible_nodes
 from drkit.cluster.workloads.cluster_pods import ClusterPods, split_workload, workload_of
 from drkit.common import process
 from drkit.common.errors import (
@@ -217,7 +217,7 @@ def _combine(
 
 
 def find_stranded(api: KubeApi, lost: Sequence[ExaminedNode]) -> tuple[str, ...]:
-    """Return the workloads that select a lost node, and no other one; none if they cannot be listed."""
+    """Return the workloads that can run on a lost node, and on no other one; none if they cannot be listed."""
     try:
         nodes = NodeView.read_all(api)
         pods = list(ClusterPods(api).expected())
@@ -231,9 +231,9 @@ def find_stranded(api: KubeApi, lost: Sequence[ExaminedNode]) -> tuple[str, ...]
     for pod in pods:
         workload = workload_of(pod)
         kind, _name = split_workload(workload)
-        selected = {node.name for node in nodes if selects_node(fields.mapping(pod, "spec"), node)}
+        eligible = {node.name for node in eligible_nodes(fields.mapping(pod, "spec"), nodes)}
 
-        if kind in {"Deployment", "StatefulSet"} and selected and selected <= lost_names:
+        if kind in {"Deployment", "StatefulSet"} and eligible and eligible <= lost_names:
             stranded.add(str(workload))
 
     return tuple(sorted(stranded))

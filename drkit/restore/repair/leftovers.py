@@ -19,7 +19,7 @@ from drkit.config.sections import ClusterConfig
 from drkit.restore.rebuild import install_k3s
 from drkit.restore.repair.examine import look_at
 from drkit.restore.repair.living_nodes import repair_of
-from drkit.restore.workloads.node_data import find_directories, open_directories
+from drkit.restore.workloads.node_data import find_directories, has_changed_since, open_directories, read_clock
 from drkit.restore.workloads.save_sources import store_all
 from drkit.steps.base import RestoreContext
 from drkit.steps.leftovers import KEPT_FOR, Leftover, add_leftover, forget_leftover, node_leftovers
@@ -32,9 +32,6 @@ _SILENT_NODE_LISTED = timedelta(days=90)
 _NAMESPACE = "drkit-leftovers"
 """Stands for a namespace in the name under which a directory is stored."""
 _DELETE_SECONDS = 600.0
-
-# Prints a file that has changed since the time $1. The other arguments are directories.
-_FIND_NEWER_SCRIPT = 'since=$1; shift; find "$@" -newerct "@$since" -print -quit'
 
 
 def record_replaced_node(context: RestoreContext, node: ExaminedNode) -> None:
@@ -76,10 +73,10 @@ def _save(site: Site, leftover: Leftover, node: Node, reporter: Reporter) -> Lef
     """Return the leftover with a backup that has its present state."""
     directories = _directories_of(leftover, node)
     paths = [directory.path for directory in directories]
-    if not paths or not install_k3s.run_script(node, _FIND_NEWER_SCRIPT, str(leftover.saved_at), *paths):
+    if not has_changed_since(node, paths, leftover.saved_at):
         return leftover
 
-    now = int(install_k3s.run_script(node, "date +%s"))
+    now = read_clock(node)
     point = store_all(site, open_directories(site.config, node, directories), reporter).id
     reporter.note(
         printable(f"the files of {leftover.name} are saved in backup {point}; see: drkit backups show {point}")
@@ -132,7 +129,7 @@ def _answers(cluster: ClusterConfig, leftover: Leftover) -> bool:
 def _expire(site: Site, leftover: Leftover, reporter: Reporter) -> None:
     try:
         with connect_examined(site.config.cluster, leftover.node) as node:
-            point = _save(site, leftover.replace(saved_at=0), node, reporter).point
+            point = _save(site, leftover.replace(saved_at=""), node, reporter).point
             if point and not verify(site, VerifyRequest(point=point, deep=True), reporter).verified:
                 raise SourceFailed(f"its backup {point} has failed the test")
 

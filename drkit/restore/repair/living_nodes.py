@@ -23,7 +23,7 @@ from drkit.restore.rebuild.datastore import set_datastore_aside
 from drkit.restore.rebuild.node_setups import NodeSetups
 from drkit.restore.workloads.node_data import find_directories, open_directories
 from drkit.sources.interfaces.source import Source
-from drkit.sources.interfaces.source_discovery import start_discovery
+from drkit.sources.interfaces.source_discovery import discover_all
 from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.kinds import discover_sources
 from drkit.sources.volumes.claim_access import VolumeDirectory
@@ -72,7 +72,7 @@ def open_volumes(context: RestoreContext, node: Node) -> list[OpenedVolume]:
 def discover_dumps(config: Config, selectors: Collection[str]) -> list[Source]:
     """Return what the selectors name now, also a database that is newer than the backup, and each server's roles."""
     roles = [selector.replace("database/", "globals/", 1).rstrip("/") for selector in selectors]
-    sources = discover_sources(start_discovery(config))
+    sources = discover_sources(discover_all(config))
 
     return [source for source in sources if is_among(source.name, [*selectors, *roles])]
 

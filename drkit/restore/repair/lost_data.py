@@ -1,12 +1,13 @@
-"""Find what was stored on the lost nodes, and the sources that bring it back. Nothing here has any effect."""
+"""Find what was stored on the lost nodes, and the sources that bring it back. Nothing here changes anything."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.api import KubeApi, Object, list_if_served
+from drkit.cluster.kube.resources import CLAIMS
 from drkit.cluster.views.postgres import CLUSTER_LABEL
-from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, affinity_hostnames, claim_key, local_path
+from drkit.cluster.workloads.claims import HOST_PATH_PREFIX, VOLUMES, affinity_hostnames, claim_key, local_path
 from drkit.common.values import Ref
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.dump_parts import parts_of_dump
@@ -26,6 +27,11 @@ class StorageObjects:
 
     claims: Sequence[Object]
     volumes: Sequence[Object]
+
+
+def read_storage(api: KubeApi) -> StorageObjects:
+    """Return those of the live cluster."""
+    return StorageObjects(claims=list(list_if_served(api, CLAIMS.path)), volumes=list(list_if_served(api, VOLUMES)))
 
 
 def pinned_directories(storage: StorageObjects, nodes: Iterable[ExaminedNode]) -> Iterator[DataDirectory]:

@@ -376,8 +376,8 @@ class RestartWatchers(Step):
         accounts = _accounts_with_roles(api)
         backup_time = _backup_time(call.context)
 
-        with_data = set()
-        without_data = set()
+        with_data: set[str] = set()
+        without_data: set[str] = set()
         for pod in list_if_served(api, PODS.path):
             is_restored = datetime.fromisoformat(pod["metadata"]["creationTimestamp"]) <= backup_time
             if is_restored and not accounts.isdisjoint(_identities(pod)):

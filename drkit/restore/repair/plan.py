@@ -96,9 +96,7 @@ def _choose_machines(draft: PlanDraft, repair: Repair) -> list[PlannedMachine]:
     if target.creates_machines:
         names = [node.name for node in lost]
     elif not isinstance(target, LiveTarget):
-        in_use = {host for node in repair.survivors for host in (node.name, node.address, *node.ips)}
-        spares = [spare for spare in (*target.agents, *reversed(target.servers)) if isinstance(spare, Server)]
-        names = [spare.name for spare in spares if in_use.isdisjoint({spare.name, spare.address})]
+        names = _usable_spares(draft, repair)
 
     if draft.request.without_replacement:
         names = []
@@ -121,6 +119,35 @@ def _choose_machines(draft: PlanDraft, repair: Repair) -> list[PlannedMachine]:
         )
 
     return machines
+
+
+def _usable_spares(draft: PlanDraft, repair: Repair) -> list[str]:
+    """Return the names of the spare machines that are no nodes, or refuse if one is needed that cannot be used."""
+    target = draft.target
+    addresses_in_use = {address for node in repair.survivors for address in (node.address, *node.ips)}
+    spares = [spare for spare in (*target.agents, *reversed(target.servers)) if isinstance(spare, Server)]
+
+    names = []
+    refusals = []
+    for spare in (spare for spare in spares if spare.address not in addresses_in_use):
+        if any(node.is_readable and spare.address in {node.address, *node.ips} for node in repair.lost):
+            refusals.append(
+                PreflightFailed(
+                    f"the spare at {spare.address} is still a node, with its data",
+                    "name another machine, or reinstall this one",
+                )
+            )
+        elif any(node.name == spare.name for node in repair.survivors):
+            hint = f"give it another name in targets.{draft.request.target}"
+            refusals.append(
+                PreflightFailed(f"the spare at {spare.address} has the name of the node {spare.name}", hint)
+            )
+        else:
+            names.append(spare.name)
+
+    if refusals and len(names) < len(repair.lost) and not draft.request.without_replacement:
+        raise refusals[0]
+    return names
 
 
 def _prepare(

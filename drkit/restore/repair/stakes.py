@@ -5,23 +5,27 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 
 from drkit.backup.create_point import create_point
+from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.clock import SystemClock
-from drkit.restore.rebuild.node_setups import DATASTORE
+from drkit.restore.rebuild.node_setups import DATASTORE, NodeSetups
 from drkit.restore.rebuild.node_steps import RestoreDatastore
 from drkit.restore.repair.examine import has_working_api, look_at
 from drkit.restore.repair.living_nodes import discover_dumps, has_started, living_node, open_volumes, repair_of
+from drkit.restore.repair.lost_data import pinned_directories, read_storage
 from drkit.restore.repair.revert_steps import record_fence
-from drkit.restore.workloads.node_data import stop_node
+from drkit.restore.workloads.node_data import has_changed_since, read_clock, stop_node
 from drkit.restore.workloads.save_sources import CannotSave, save_sources
 from drkit.sources.kinds import stop_writes
 from drkit.steps.base import RestoreContext, Stake, StepCall
 from drkit.steps.repair import ExaminedNode, NodeAccess, NodeCondition, Repair
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import restore_time
+from drkit.steps.results import SavedEntry
 from drkit.steps.stakes import PlanIsObsolete
 from drkit.target.admin_api import AdminApi, admin_api
 from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import TargetMachines
 from drkit.vault.points.applications import is_among
 
 
@@ -41,6 +45,32 @@ def copied_sources(repair: Repair, request: RestoreRequest) -> set[str]:
     copied |= {item.source for item in repair.data.sources if item.selector in repair.copied_dumps}
 
     return copied | {DATASTORE} if repair.copies_datastore else copied
+
+
+def _last_save(context: RestoreContext, node: ExaminedNode) -> SavedEntry | None:
+    return next((saved for saved in reversed(context.saves) if saved.node == node.name), None)
+
+
+def _is_as_saved(context: RestoreContext, node: ExaminedNode) -> bool:
+    """Return whether a stopped node has nothing that is newer than its save. The user may have started it meanwhile."""
+    saved = _last_save(context, node)
+    if saved is None or context.request.no_save:
+        return saved is not None
+
+    connection = context.shared(TargetMachines).existing_node(node)
+    paths = [volume.directory.path for volume in open_volumes(context, connection)]
+    if node.role == "server":
+        paths.append(context.shared(NodeSetups).live_settings(node).database_directory)
+
+    return not has_changed_since(connection, paths, saved.node_time)
+
+
+def _require_planned_claims(api: KubeApi, repair: Repair) -> None:
+    planned = {directory.claim for directory in repair.directories}
+
+    for directory in pinned_directories(read_storage(api), repair.lost):
+        if directory.claim not in planned:
+            raise PlanIsObsolete(f"{directory.node} has got the claim {directory.claim} since the plan was made")
 
 
 class _LostNodes(Stake):
@@ -64,13 +94,16 @@ class _LostNodes(Stake):
         reused = infrastructure.provider.machine_addresses(infrastructure.desired)
 
         may_return = not has_replaced(context)
-        listed = NodeView.read_all(context.shared(AdminApi).reader()) if repair.has_api and may_return else ()
-        ready = {node.name for node in listed if node.ready}
+        ready = set()
+        if repair.has_api and may_return:
+            api = context.shared(AdminApi).reader()
+            ready = {node.name for node in NodeView.read_all(api) if node.ready}
+            _require_planned_claims(api, repair)
 
         for node in repair.lost:
             is_gone = node.address in reused
             now = node.replace(access=NodeAccess.NONE) if is_gone else look_at(context.config.cluster, node)
-            is_saved = context.request.no_save or any(saved.node == node.name for saved in context.saves)
+            is_saved = context.request.no_save or _last_save(context, node) is not None
 
             is_back = node.name in ready or now.access in {NodeAccess.READABLE, NodeAccess.REFUSED}
             if is_back and may_return and node.name not in context.request.nodes:
@@ -78,7 +111,7 @@ class _LostNodes(Stake):
             if node.is_readable and not (now.is_readable or is_saved):
                 raise PlanIsObsolete(f"{node.name} no longer answers, so its files cannot be copied")
 
-            if now.is_readable and not (is_saved and now.condition is NodeCondition.STOPPED):
+            if now.is_readable and not (now.condition is NodeCondition.STOPPED and _is_as_saved(context, node)):
                 yield now
 
     def _rescue(self, call: StepCall, node: ExaminedNode) -> None:
@@ -94,7 +127,7 @@ class _LostNodes(Stake):
             call.note(f"k3s is stopped and disabled on {node.name}, which keeps its files")
 
             volumes = [] if context.request.no_save else open_volumes(context, connection)
-            save_sources(call, f"the files of {node.name}", volumes, node=node.name)
+            save_sources(call, f"the files of {node.name}", volumes, node=node.name, node_time=read_clock(connection))
         except CannotSave as error:
             error.add_hint("to use the last backup instead: drkit restore --no-save")
             raise
@@ -109,6 +142,8 @@ class _LostNodes(Stake):
 
         repair = repair_of(context)
         selectors = [*repair.copied_dumps, *([DATASTORE] if repair.copies_datastore else [])]
+        if selectors and _last_save(context, node) and not has_replaced(context):
+            raise PlanIsObsolete(f"{node.name} has run again since it was copied")
         if not selectors or any(saved.is_carried_over for saved in context.saves):
             return
 

@@ -4,9 +4,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
-from drkit.cluster.kube.api import KubeApi, list_if_served
-from drkit.cluster.kube.resources import CLAIMS
-from drkit.cluster.workloads.claims import VOLUMES
+from drkit.cluster.kube.api import KubeApi
 from drkit.common.errors import DrkitError, NoSuchPoint
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
@@ -19,11 +17,17 @@ from drkit.restore.engine.way import Way
 from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.repair.examine import ClusterState, diagnose, examine_cluster, find_stranded
 from drkit.restore.repair.failing_server import require_replaceable_datastore, require_undamaged_datastore
-from drkit.restore.repair.lost_data import StorageObjects, find_lost_data, newer_databases, pinned_directories
+from drkit.restore.repair.lost_data import (
+    StorageObjects,
+    find_lost_data,
+    newer_databases,
+    pinned_directories,
+    read_storage,
+)
 from drkit.restore.repair.node_steps import RestartMachines
 from drkit.restore.repair.plan import plan_repair
 from drkit.restore.workloads.node_data import backed_up_directories
-from drkit.sources.interfaces.source_discovery import start_discovery
+from drkit.sources.interfaces.source_discovery import discover_all
 from drkit.sources.k3s.details import DatastoreDetails
 from drkit.sources.kinds import discover_kind
 from drkit.sources.objects.restore.backed_up_objects import read_objects
@@ -121,11 +125,12 @@ class RepairWay(Way):
 
         # Later backups know little of the lost nodes, and may take their data for removed.
         before_loss = request.replace(at=_end_of_complete_backups(backups, self._newest, repair.lost))
-        self._newest |= _choose(backups, before_loss, ("topology", *_DATA_KINDS), with_removed=False)
+        newest_data = _choose(backups, request, _DATA_KINDS, with_removed=False)
+        self._newest |= newest_data | _choose(backups, before_loss, ("topology", *_DATA_KINDS), with_removed=False)
         sources = backups.archives(self._newest.values())
 
         has_live_objects = repair.damage is not Damage.DATASTORE or repair.copies_datastore
-        storage = _read_storage(api) if api and has_live_objects else _read_backed_up_storage(backups, sources)
+        storage = read_storage(api) if api and has_live_objects else _read_backed_up_storage(backups, sources)
 
         # Of two places for one volume, the later one counts.
         directories = [*backed_up_directories(sources.values()), *pinned_directories(storage, repair.nodes)]
@@ -138,7 +143,7 @@ class RepairWay(Way):
 
         described = []
         for item in data.sources:
-            point = self._newest[item.source].point
+            point = newest_data.get(item.source, self._newest[item.source]).point
             databases = newer_databases(item, lost_names, backups.descriptor(point).applications)
             described.append(item.replace(point=point.id, newer_databases=databases))
 
@@ -200,10 +205,6 @@ def _end_of_complete_backups(
     return min(later) - timedelta(seconds=1) if later else None
 
 
-def _read_storage(api: KubeApi) -> StorageObjects:
-    return StorageObjects(claims=list(list_if_served(api, CLAIMS.path)), volumes=list(list_if_served(api, VOLUMES)))
-
-
 def _read_backed_up_storage(backups: Backups, sources: SourceArchives) -> StorageObjects:
     objects = list(read_objects(backups.vaults, sources[MANIFESTS_SOURCE], backups.warnings.append))
 
@@ -214,7 +215,7 @@ def _read_backed_up_storage(backups: Backups, sources: SourceArchives) -> Storag
 
 
 def _live_host_paths(config: Config) -> Iterator[DataDirectory]:
-    """Yield each ``hostPath`` that a backup would store now."""
-    for source in discover_kind(Volumes(), start_discovery(config)):
+    """Yield each ``hostPath`` that has data now, also one that backups skip."""
+    for source in discover_kind(Volumes(), discover_all(config)):
         if isinstance(source, ClaimSource) and source.host:
             yield DataDirectory(node=source.host.node, claim=source.claim, path=source.host.path)

@@ -33,6 +33,15 @@ for parent; do
 done
 """
 
+# Prints a file that has changed since the time $1. The other arguments are directories, which may be missing.
+_FIND_NEWER_SCRIPT: Final = """
+since=$1
+shift
+for path; do
+    [ ! -e "$path" ] || find "$path/" -newerct "@$since" -print -quit || exit 1
+done
+"""
+
 # Prints the processes of the pods with the given UIDs, which have a cgroup each. systemd writes "-" as "_".
 _PROCESSES_SCRIPT: Final = """
 for uid; do
@@ -127,6 +136,16 @@ def open_directories(config: Config, node: Node, directories: Iterable[DataDirec
         OpenedVolume.of(directory.claim, VolumeDirectory(node=node, path=directory.path), config.default_data_vaults)
         for directory in directories
     ]
+
+
+def read_clock(node: Node) -> str:
+    """Return a node's time, in seconds since 1970 with a fraction."""
+    return install_k3s.run_script(node, "date +%s.%N").strip()
+
+
+def has_changed_since(node: Node, paths: Sequence[str], node_time: str) -> bool:
+    """Return whether anything in these directories is newer than a result of ``read_clock``. Empty means ever."""
+    return bool(install_k3s.run_script(node, _FIND_NEWER_SCRIPT, node_time or "0", *paths, deadline=_END_SECONDS))
 
 
 def list_pods(node: Node) -> set[str]:

@@ -37,13 +37,20 @@ def store_all(
 
 
 def save_sources(
-    call: StepCall, what: str, sources: Sequence[Source], *, node: str = "", is_carried_over: bool = False
+    call: StepCall,
+    what: str,
+    sources: Sequence[Source],
+    *,
+    node: str = "",
+    node_time: str = "",
+    is_carried_over: bool = False,
 ) -> None:
     """Store the sources, if there are any, and tell the journal and the user where they are.
 
     Args:
         what: names them in the message, in the plural.
         node: the node that has them, if that is the stake.
+        node_time: the time on that node, which tells later what has changed since.
         is_carried_over: the later steps read them from there.
 
     Raises:
@@ -55,7 +62,11 @@ def save_sources(
 
     names = tuple(source.name for source in sources)
     saved = SavedEntry(
-        point=descriptor.id if descriptor else "", sources=names, node=node, is_carried_over=is_carried_over
+        point=descriptor.id if descriptor else "",
+        sources=names,
+        node=node,
+        node_time=node_time,
+        is_carried_over=is_carried_over,
     )
     call.record(saved)
     context.saves.append(saved)

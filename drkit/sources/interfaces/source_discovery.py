@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -71,6 +71,11 @@ class DiscoveryCall:
             )
 
         return self.api
+
+
+def discover_all(config: Config) -> DiscoveryCall:
+    """Return a discovery that also finds the data that backups leave out."""
+    return replace(start_discovery(config), includes_skipped=True)
 
 
 def start_discovery(config: Config, *, report_wait: Callable[[str], None] | None = None) -> DiscoveryCall:

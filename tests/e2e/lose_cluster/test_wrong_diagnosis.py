@@ -16,6 +16,20 @@ __all__ = ["network", "owner"]
 pytestmark = pytest.mark.slow
 
 TEAR_DOWN = ("restore", "teardown", "--confirm=k3s")
+SKIPPED_HOST_PATH = """
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: cache, namespace: shop, annotations: {drkit.dev/backup: skip}}
+spec:
+  selector: {matchLabels: {app: cache}}
+  template:
+    metadata: {labels: {app: cache}}
+    spec:
+      containers:
+        - {name: cache, image: "nginx:1", volumeMounts: [{name: cache, mountPath: /cache}]}
+      volumes:
+        - {name: cache, hostPath: {path: /srv/cache}}
+"""
 
 
 def add_order(node: HollowServer, order: str) -> None:
@@ -82,6 +96,29 @@ def test_worker_that_is_back_after_its_removal_hands_its_files_on(owner: Site, n
     server.run(AWAIT_SHOP)
     assert spare.run(READ_ORDERS) == f"{ORDERS}later\n"
     assert worker.run("systemctl is-enabled k3s-agent || true") == "disabled\n"
+
+
+@pytest.mark.hours
+def test_living_worker_hands_on_what_it_gets_during_its_repair(owner: Site, network: HollowNetwork) -> None:
+    server, worker, spare = start_backed_up_shop(owner, network)
+
+    configure(owner, spares=[])
+    assert "cannot run on the other nodes" in owner.run("restore", "--node=worker", "--plan", expect=16).err
+    configure(owner, spares=[worker])
+    assert "is still a node" in owner.run("restore", "--node=worker", "--plan", expect=16).err
+    configure(owner, spares=[spare])
+
+    server.run("k3s kubectl apply --filename=-", SKIPPED_HOST_PATH)
+    server.run("k3s kubectl rollout status --namespace=shop --timeout=180s deployment/cache")
+    worker.run("mkdir -p /srv/cache; echo kept >/srv/cache/file")
+
+    kill_at(owner, "hold-pods", "--node=worker")
+    add_order(worker, "'while stopped'")
+    repair(owner)
+
+    server.run(AWAIT_SHOP)
+    assert spare.run(READ_ORDERS) == f"{ORDERS}later\nwhile stopped\n"
+    assert spare.run("cat /srv/cache/file") == "kept\n"
 
 
 @pytest.mark.hours

@@ -19,7 +19,6 @@ from typing import Any
 
 from drkit.availability.audit.failover.placement import (
     anti_affinity_terms,
-    eligible_nodes,
     needs_own_node,
     needs_spare_node,
 )
@@ -33,7 +32,7 @@ from drkit.availability.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOT
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import ObjectView
-from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL, HOSTNAME_LABEL, NodeView, selects_node
+from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL, HOSTNAME_LABEL, NodeView, eligible_nodes, selects_node
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView, PostgresView
 from drkit.cluster.views.workloads import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView

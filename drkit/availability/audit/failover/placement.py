@@ -6,29 +6,8 @@ from collections.abc import Iterable
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.nodes import HOSTNAME_LABEL, REQUIRED_AFFINITY, NodeTaint, NodeView, selects_node
+from drkit.cluster.views.nodes import HOSTNAME_LABEL, REQUIRED_AFFINITY
 from drkit.cluster.views.pods import PodView
-
-
-def eligible_nodes(pod_spec: Object, nodes: Iterable[NodeView]) -> list[NodeView]:
-    """Return the nodes that a pod selects, and whose permanent taints it tolerates."""
-    selected = [node for node in nodes if selects_node(pod_spec, node)]
-    return [node for node in selected if all(_tolerates(pod_spec, taint) for taint in node.permanent_taints)]
-
-
-def _tolerates(pod_spec: Object, taint: NodeTaint) -> bool:
-    if taint.effect == "PreferNoSchedule":
-        return True
-
-    return any(_matches_taint(toleration, taint) for toleration in fields.items(pod_spec, "tolerations"))
-
-
-def _matches_taint(toleration: Object, taint: NodeTaint) -> bool:
-    has_key = fields.text(toleration, "key") in {"", taint.key}
-    has_value = fields.text(toleration, "operator") == "Exists" or fields.text(toleration, "value") == taint.value
-    has_effect = fields.text(toleration, "effect") in {"", taint.effect}
-
-    return has_key and has_value and has_effect
 
 
 def anti_affinity_terms(pod_spec: Object) -> list[Object]:
