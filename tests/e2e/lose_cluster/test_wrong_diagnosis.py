@@ -28,7 +28,7 @@ spec:
       containers:
         - {name: cache, image: "nginx:1", volumeMounts: [{name: cache, mountPath: /cache}]}
       volumes:
-        - {name: cache, hostPath: {path: /srv/cache}}
+        - {name: cache, hostPath: {path: /mnt/cache}}
 """
 
 
@@ -110,7 +110,7 @@ def test_living_worker_hands_on_what_it_gets_during_its_repair(owner: Site, netw
 
     server.run("k3s kubectl apply --filename=-", SKIPPED_HOST_PATH)
     server.run("k3s kubectl rollout status --namespace=shop --timeout=180s deployment/cache")
-    worker.run("mkdir -p /srv/cache; echo kept >/srv/cache/file")
+    worker.run("mkdir -p /mnt/cache; echo kept >/mnt/cache/file")
 
     kill_at(owner, "hold-pods", "--node=worker")
     add_order(worker, "'while stopped'")
@@ -118,7 +118,7 @@ def test_living_worker_hands_on_what_it_gets_during_its_repair(owner: Site, netw
 
     server.run(AWAIT_SHOP)
     assert spare.run(READ_ORDERS) == f"{ORDERS}later\nwhile stopped\n"
-    assert spare.run("cat /srv/cache/file") == "kept\n"
+    assert spare.run("cat /mnt/cache/file") == "kept\n"
 
 
 @pytest.mark.hours
