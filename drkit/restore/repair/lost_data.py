@@ -76,13 +76,14 @@ def find_lost_data(
     by_name = {source.name: source for source in sources}
     lost_sources = tuple(_find_sources(by_name, claims, clusters, names))
     restored = {ref for item in lost_sources for ref in (*item.location.claims, item.location.cluster)}
+    unknown_paths = [ref for ref in host_paths if f"volumes/{ref}" not in by_name]
 
     return LostData(
         sources=lost_sources,
         claims=tuple(map(claim_to_renew, claims.values())),
         instance_claims=tuple(ref for ref, cluster in instances.items() if cluster not in clusters),
         clusters=tuple(clusters),
-        without_backup=tuple(str(ref) for ref in (*claims, *clusters) if ref not in restored),
+        without_backup=tuple(str(ref) for ref in (*claims, *clusters, *unknown_paths) if ref not in restored),
         files=tuple(_files_of(ref, host_paths.get(ref, "")) for ref in (*claims, *host_paths)),
     )
 

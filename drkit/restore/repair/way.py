@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 from drkit.cluster.kube.api import KubeApi
-from drkit.common.errors import DrkitError, NoSuchPoint
+from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, SourceFailed
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.engine.open_backups import Backups
@@ -134,8 +134,8 @@ class RepairWay(Way):
 
         # Of two places for one volume, the later one counts.
         directories = [*backed_up_directories(sources.values()), *pinned_directories(storage, repair.nodes)]
-        if api and any(node.is_readable for node in repair.lost):
-            directories += _live_host_paths(backups.config)
+        if api and repair.lost:
+            directories += _live_host_paths(backups.config, repair.lost)
         directories = list({directory.claim: directory for directory in directories}.values())
 
         data = find_lost_data(storage, sources.values(), repair.lost, directories)
@@ -214,8 +214,16 @@ def _read_backed_up_storage(backups: Backups, sources: SourceArchives) -> Storag
     )
 
 
-def _live_host_paths(config: Config) -> Iterator[DataDirectory]:
-    """Yield each ``hostPath`` that has data now, also one that backups skip."""
-    for source in discover_kind(Volumes(), discover_all(config)):
-        if isinstance(source, ClaimSource) and source.host:
+def _live_host_paths(config: Config, lost: Sequence[ExaminedNode]) -> Iterator[DataDirectory]:
+    """Yield each ``hostPath`` that pods use on the lost nodes, also one that is newer than the backup, or skipped."""
+    try:
+        sources = discover_kind(Volumes(), discover_all(config))
+    except SourceFailed as error:  # an operator's webhook may have been lost with the node
+        if any(node.is_readable for node in lost):
+            raise PreflightFailed(f"cannot find all volumes to copy: {error.message}", error.hint) from error
+        return
+
+    names = {node.name for node in lost}
+    for source in sources:
+        if isinstance(source, ClaimSource) and source.host and source.host.node in names:
             yield DataDirectory(node=source.host.node, claim=source.claim, path=source.host.path)

@@ -4,7 +4,7 @@ from typing import Any
 
 from drkit.common.values import Ref
 from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
-from drkit.steps.repair import ExaminedNode, LostData, NodeCondition
+from drkit.steps.repair import DataDirectory, ExaminedNode, LostData, NodeCondition
 
 LOST = ExaminedNode(name="w1", hostname="w1", role="agent", condition=NodeCondition.LOST, address="")
 
@@ -40,3 +40,10 @@ def test_postgresql_without_a_surviving_instance_is_created_again() -> None:
     data = lost_data({"db-1": "w1"}, {"cnpg.io/cluster": "db"})
 
     assert (data.clusters, data.instance_claims) == ((Ref("shop", "db"),), ())
+
+
+def test_host_path_that_is_newer_than_the_backup_is_named() -> None:
+    directory = DataDirectory(node=LOST.name, claim=Ref("shop", "hostpath_mnt_files"), path="/mnt/files")
+    data = find_lost_data(StorageObjects(claims=[], volumes=[]), (), [LOST], [directory])
+
+    assert data.without_backup == ("shop/hostpath_mnt_files",)
