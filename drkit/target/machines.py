@@ -19,9 +19,9 @@ from tempfile import gettempdir
 
 from drkit.cluster.host_keys import write_known_hosts
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.inventory import connect_machine, connect_node
+from drkit.cluster.nodes.inventory import connect_node, machine_login
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.views.nodes import INTERNAL_IP, NodeAddress, NodeView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
@@ -248,9 +248,9 @@ class TargetMachines:
 
 @contextmanager
 def connect_examined(cluster: ClusterConfig, node: ExaminedNode) -> Iterator[Node]:
-    """Yield a lazy connection that logs in as a backup does."""
-    view = NodeView(name=node.name, uid=node.uid, addresses=(NodeAddress(type=INTERNAL_IP, address=node.address),))
-    connection = connect_machine(cluster, view)
+    """Yield a lazy connection to the address at which the node was examined. Its name may be a replacement's by now."""
+    login = machine_login(cluster, NodeView(name=node.name, uid=node.uid))
+    connection = connect_node(node.name, node.address, login)
 
     try:
         yield connection

@@ -6,10 +6,13 @@ import pytest
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import PreflightFailed, UsageError
+from drkit.config.sections import ClusterConfig
 from drkit.restore.repair.examine import ClusterIsLost, ClusterState, diagnose
 from drkit.steps.plan_contents import Role
 from drkit.steps.repair import Damage, ExaminedNode, NodeCondition, Repair
+from drkit.target.machines import connect_examined
 
 ETCD = DatastoreType.EMBEDDED_ETCD
 
@@ -85,3 +88,12 @@ def test_renamed_machine_is_never_fenced(chosen: tuple[str, ...]) -> None:
         diagnose(state, chosen, ETCD)
 
     assert "new-name node-role.kubernetes.io/etcd- && kubectl delete" in refusal.value.hint, "it keeps its member"
+
+
+def test_replaced_node_is_not_confused_with_the_machine_that_has_its_name() -> None:
+    cluster = ClusterConfig.model_validate({"agents": [{"name": "two", "address": "192.0.2.4"}]})
+    replaced = ExaminedNode(name="two", role="agent", condition=NodeCondition.LOST, address="192.0.2.3")
+
+    with connect_examined(cluster, replaced) as connection:  # it is lazy, and sends nothing
+        assert isinstance(connection, SshNode)
+        assert connection._address == "192.0.2.3"
