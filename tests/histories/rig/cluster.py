@@ -94,7 +94,7 @@ class Cluster:
         local_path.grant_access(self.api)
         self._add_retaining_class()
 
-        joining = {"server": f"https://{self.server.private_address or self.server.address}:6443", "token": _TOKEN}
+        joining = self._joining_settings()
         for name in names[1 : shape.servers]:
             self._start_node(name, "k3s", {**server_settings, "cluster-init": False, **joining})
         for name in names[shape.servers :]:
@@ -106,6 +106,13 @@ class Cluster:
         # k3s labels its node some time after it has registered.
         servers = "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane"
         until(lambda: len(self.list(servers)) == shape.servers, _SETTLE_SECONDS, every=0.25)
+
+    def add_worker(self) -> None:
+        self._start_node(WORKER, "k3s-agent", self._joining_settings())
+        self._wait_for_node(WORKER)
+
+    def _joining_settings(self) -> Object:
+        return {"server": f"https://{self.server.private_address or self.server.address}:6443", "token": _TOKEN}
 
     def locate(self) -> bool:
         """Find the cluster's API server and its machines, which drkit may have replaced. Return whether it has an API.

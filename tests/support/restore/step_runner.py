@@ -22,7 +22,7 @@ from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restore_journal import PlanEntry, RestoreEntry, open_journal
 from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summary
-from drkit.steps.results import StepResult
+from drkit.steps.results import StepMessage, StepResult
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, machine_step_id
 from drkit.target.providers.base import ProvisionedMachine
@@ -156,8 +156,12 @@ class StepRunner:
             context=self.context,
             is_retry=is_retry,
             task=RecordingReporter(),
-            record=lambda message: self.messages.append((message.message_type, message.value)),
+            record=self._record,
         )
+
+    def _record(self, entry: RestoreEntry) -> None:
+        assert isinstance(entry, StepMessage), "this step needs a journal"
+        self.messages.append((entry.message_type, entry.value))
 
     def run(self, step: Step | str, *, is_retry: bool = False) -> Any:
         """Run a step, or the plan's first one with this action."""

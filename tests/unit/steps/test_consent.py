@@ -13,8 +13,12 @@ AT_START = RestoreRequest(allow_data_loss=True)
 
 def find_loss(consent: Consent, message: str) -> list[str]:
     warnings: list[str] = []
-    with consent.checking(warnings.append):
+
+    def refuse() -> None:
         raise PreflightFailed(message)
+
+    with consent.checking(warnings.append):
+        refuse()
     return warnings
 
 

@@ -192,7 +192,7 @@ def unguarded_calls(step_class: type[Step]) -> set[str]:
     return reachable_calls(step_class) & (LIVING if is_for_new_cluster else LIVING | CHANGING)
 
 
-def subclasses_of(base: type[Step]) -> Iterator[type[Step]]:
+def subclasses_of(base: type[Any]) -> Iterator[type[Step]]:
     for subclass in base.__subclasses__():
         yield subclass
         yield from subclasses_of(subclass)
