@@ -40,15 +40,18 @@ def node_leftovers(cluster: str) -> StateFile[list[Leftover]]:
 
 def add_leftover(cluster: str, leftover: Leftover) -> None:
     """Record a leftover, in the place of what was known about it."""
-    forget_leftover(cluster, leftover.node, leftover.path)
-
     record = node_leftovers(cluster)
-    record.write([*record.read(), leftover])
+    record.write([*_without(record.read(), leftover.node, leftover.path), leftover])
 
 
 def forget_leftover(cluster: str, node: ExaminedNode, path: str = "") -> None:
-    """Remove a leftover from the record. A replaced node and its replacement may have one name, but not one UID."""
+    """Remove a leftover from the record."""
     record = node_leftovers(cluster)
+    record.write(_without(record.read(), node, path))
+
+
+def _without(leftovers: list[Leftover], node: ExaminedNode, path: str) -> list[Leftover]:
+    """Return the others. A replaced node and its replacement may have one name, but not one UID."""
     key = (node.name, node.uid, path)
 
-    record.write([known for known in record.read() if (known.node.name, known.node.uid, known.path) != key])
+    return [known for known in leftovers if (known.node.name, known.node.uid, known.path) != key]
