@@ -29,7 +29,7 @@ from drkit.steps.leftovers import KEPT_FOR
 from drkit.steps.policies import Operation
 from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restore_journal import record_status
+from drkit.steps.restore_journal import RestoreHistory, record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
 from drkit.steps.target_lock import lock_target
 from drkit.target.machines import ip_family
@@ -107,6 +107,10 @@ def _revert_rebuild(site: Site, summary: RestoreSummary, reporter: Reporter) -> 
     backups.add_recovered(summary.recovered_points)
 
     history = revert(backups, read_restore(summary.path), [RemoveNewCluster(old_records=summary.old_records)])
+    return _deleted_resources(history)
+
+
+def _deleted_resources(history: RestoreHistory) -> tuple[ResourceResult, ...]:
     return tuple(resource for result in history.results_of(DeletedResources) for resource in result.resources)
 
 
@@ -149,8 +153,7 @@ def revert_repair(site: Site, repair: RestoreSummary, confirm: Confirm, reporter
         )
         history = revert(backups, history)
 
-    resources = [resource for result in history.results_of(DeletedResources) for resource in result.resources]
-    return DestroyedRestore(restore=repair.restore_id, resources=tuple(resources))
+    return DestroyedRestore(restore=repair.restore_id, resources=_deleted_resources(history))
 
 
 def _describe_deletion(summary: RestoreSummary) -> str:

@@ -21,6 +21,7 @@ from drkit.cluster.kube.api import (
 from drkit.cluster.kube.resources import CLUSTERS, PODS, SECRETS, TypedObject
 from drkit.cluster.workloads.pod_specs import controller_identity, list_containers
 from drkit.common.errors import RestoreFailed
+from drkit.restore.move.old_cluster import start_over_hint
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.objects.export import exportable_kinds
 from drkit.sources.objects.restore.apply import apply
@@ -153,7 +154,7 @@ def _require_movable(
         if name.group == CLUSTERS.group or (stores_images and has_new_image):
             raise RestoreFailed(
                 f"{name.kind} {name.namespace}/{name.name} was changed during the move, and cannot be carried over",
-                f"start again: drkit restore teardown --to {context.plan.target}; {context.plan.command} --move",
+                start_over_hint(context.plan),
                 explains_resume=True,
             )
 

@@ -35,6 +35,11 @@ _START_SECONDS = 600.0
 """How long the old cluster may take to boot, and to start its database servers."""
 
 
+def start_over_hint(plan: RestorePlan) -> str:
+    """Return what to do about a move that cannot be finished."""
+    return f"start again: drkit restore teardown --to {plan.target}; {plan.command} --move"
+
+
 def old_nodes(call: StepCall) -> list[NodeView]:
     """Return the nodes of the old cluster."""
     require_stake(call)

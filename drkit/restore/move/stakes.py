@@ -12,7 +12,7 @@ from drkit.common import stall_timer
 from drkit.common.errors import DrkitError
 from drkit.restore.cutover.fencing import Fence
 from drkit.restore.move.changed_objects import has_changed_since_saved, send_changed_objects
-from drkit.restore.move.old_cluster import StartOldCluster, stop_applications
+from drkit.restore.move.old_cluster import StartOldCluster, start_over_hint, stop_applications
 from drkit.restore.workloads.save_sources import save_sources
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import discover_all
@@ -128,5 +128,5 @@ def _changes_until_the_end(source: str) -> bool:
 
 def _must_start_over(context: RestoreContext, reason: str) -> PlanIsObsolete:
     error = PlanIsObsolete(reason)
-    error.add_hint(f"start again: drkit restore teardown --to {context.plan.target}; {context.plan.command} --move")
+    error.add_hint(start_over_hint(context.plan))
     return error

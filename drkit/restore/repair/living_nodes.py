@@ -1,9 +1,10 @@
 """How the steps of a repair reach what was there before it. Each function that can change something needs a stake."""
 
 from collections.abc import Collection, Iterable
-from functools import partial
+from pathlib import Path
 from typing import Final
 
+from drkit.backup.recovery_key.install import move_to_disk
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import (
     KubeApi,
@@ -37,6 +38,7 @@ from drkit.steps.stakes import require_stake
 from drkit.target.machines import TargetMachines
 from drkit.vault.points.applications import is_among
 
+REMOVAL_SECONDS: Final = 300.0
 _ATTACHMENTS: Final = "/apis/storage.k8s.io/v1/volumeattachments"
 
 
@@ -44,6 +46,12 @@ def repair_of(holder: RestoreContext | PlanDraft) -> Repair:
     """Return what the survey of a repair has found."""
     assert holder.survey.repair is not None  # noqa: S101 - no other plan has the steps that ask
     return holder.survey.repair
+
+
+def config_file(context: RestoreContext) -> Path:
+    """Return ``drkit.yaml``, in a place where changes to it last."""
+    assert context.site is not None  # noqa: S101 - only a context that checks a plan has none
+    return move_to_disk(context.site.file)
 
 
 def has_started(context: RestoreContext, action: str) -> bool:
@@ -98,7 +106,7 @@ def write_configuration(node: Node, editor: K3sConfigEditor) -> None:
     install_k3s.run_script(node, install_k3s.UNPACK_SCRIPT, stdin=install_k3s.pack_files(editor.files()))
 
 
-def remove_node(api: KubeApi, name: str, *, has_controllers: bool, seconds: float) -> None:
+def remove_node(api: KubeApi, name: str, *, has_controllers: bool) -> None:
     """Delete a Node with its password and its pods. k3s then removes its etcd member (pkg/etcd/controller.go)."""
     path = NODES.object_path("", name)
 
@@ -109,26 +117,28 @@ def remove_node(api: KubeApi, name: str, *, has_controllers: bool, seconds: floa
             perform_operation(api, operation)
 
     hint = "k3s removes its etcd member first: check journalctl -u k3s on the other k3s servers"
-    wait_for(
-        f"the removal of {name}", partial(check_deleted, api, path), seconds=seconds, error=RestoreFailed, hint=hint
-    )
+    await_deletion(api, path, f"the removal of {name}", hint)
     api.delete(SECRETS.object_path("kube-system", f"{name}.node-password.k3s"))
 
-    delete_pods(api, [pod for pod in list_if_served(api, PODS.path) if node_of(pod) == name])
+    delete_pods(api, [pod for pod in list_if_served(api, PODS.path) if _node_of(pod) == name])
     for attachment in list_if_served(api, _ATTACHMENTS):
-        if node_of(attachment) == name:
+        if _node_of(attachment) == name:
             api.delete(f"{_ATTACHMENTS}/{fields.name(attachment)}")
 
 
-def node_of(obj: Object) -> str:
+def _node_of(obj: Object) -> str:
     """Return the node of a pod or of a VolumeAttachment."""
     return fields.text(obj, "spec", "nodeName")
 
 
-def check_deleted(api: KubeApi, path: str) -> None:
-    """Raise ``NotReady`` while an object exists."""
-    if get_if_exists(api, path) is not None:
-        raise NotReady
+def await_deletion(api: KubeApi, path: str, subject: str, hint: str = "") -> None:
+    """Wait until an object is gone, or raise ``RestoreFailed``."""
+
+    def check_deleted() -> None:
+        if get_if_exists(api, path) is not None:
+            raise NotReady
+
+    wait_for(subject, check_deleted, seconds=REMOVAL_SECONDS, error=RestoreFailed, hint=hint)
 
 
 def delete_pods(api: KubeApi, pods: Iterable[Object]) -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from drkit.backup.recovery_key.install import move_to_disk
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube.kubeconfig import API_SERVER_NAME, load_kubeconfig, render_kubeconfig
 from drkit.common import state
@@ -24,7 +23,7 @@ from drkit.restore.engine.new_machines import (
 )
 from drkit.restore.engine.previous_runs import read_previous
 from drkit.restore.rebuild.node_setups import DATASTORE
-from drkit.restore.repair.living_nodes import repair_of
+from drkit.restore.repair.living_nodes import config_file, repair_of
 from drkit.restore.repair.lost_data import describe_orphaned_rows
 from drkit.restore.repair.revert_steps import RestoreSettings, awaited_data
 from drkit.restore.repair.stakes import LOST_NODES
@@ -45,11 +44,6 @@ from drkit.vault.site import open_site
 _ROLES: dict[str, Role] = {"servers": "server", "agents": "agent"}
 
 
-def _config_file(context: RestoreContext) -> Path:
-    assert context.site is not None  # noqa: S101 - only a context that checks a plan has none
-    return move_to_disk(context.site.file)
-
-
 class SwitchNodes(Step):
     """From here on, every command finds the new nodes."""
 
@@ -58,7 +52,7 @@ class SwitchNodes(Step):
     category = StepCategory.CLUSTER
 
     def run(self, call: StepCall) -> None:
-        file = _config_file(call.context)
+        file = config_file(call.context)
         history = read_history(open_journal(REPAIR_JOURNALS, call.context.restore_id).path)
         changes = _settings_with_new_nodes(file, history, call.context)
 
@@ -170,7 +164,7 @@ class LoadLostData(Step):
             from_vault=context.request.from_vault, allow_data_loss=context.consent.accepts(self.id)
         )
 
-        site = open_site(_config_file(context), purpose=Purpose.RESTORE)
+        site = open_site(config_file(context), purpose=Purpose.RESTORE)
         if earlier:
             resume(site, request.replace(target=LIVE_TARGET), lambda _: None, context.reporter)
             return

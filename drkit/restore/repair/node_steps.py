@@ -38,7 +38,7 @@ from drkit.restore.repair.newer_state import end_unknown_pods
 from drkit.restore.repair.revert_steps import (
     NoWayBack,
     RestoreServerSetting,
-    awaited_data,
+    hold_lost_data,
     record_datastore,
     record_fence,
     record_removal,
@@ -52,14 +52,11 @@ from drkit.steps.repair import Damage, ExaminedNode, NodeCondition
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.fenced_nodes import update_fenced_nodes
-from drkit.target.gate.keeper import gatekeeper
-from drkit.target.gate.model import Gate, GateStage
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedMachine, TargetMachines
 from drkit.target.providers.base import ProvisionedMachine
 from drkit.target.ready_nodes import NODE_READY_SECONDS, wait_for_nodes
 
-_REMOVAL_SECONDS: Final = 300.0
 _ENDPOINT_SECONDS: Final = 60.0
 """The entry of an API server expires after 15 s, and the others look every 10 s."""
 _API_ENDPOINTS: Final = "/api/v1/namespaces/default/endpoints/kubernetes"
@@ -243,10 +240,7 @@ class HoldLostData(Step):
     stakes = (LOST_NODES,)
 
     def run(self, call: StepCall) -> None:
-        keeper = gatekeeper(call)
-        gate = keeper.read() or Gate(stage=GateStage.WAITING)
-
-        keeper.close(gate.awaiting(awaited_data(call.context)))
+        hold_lost_data(call)
 
 
 class RemoveNodes(Step):
@@ -271,7 +265,7 @@ class RemoveNodes(Step):
         has_controllers = repair.damage is not Damage.DATASTORE
         for node in repair.lost:
             record_replaced_node(context, node)
-            remove_node(api, node.name, has_controllers=has_controllers, seconds=_REMOVAL_SECONDS)
+            remove_node(api, node.name, has_controllers=has_controllers)
 
 
 class RestartNodes(Step):

@@ -6,7 +6,6 @@ They run in the opposite order: ``drkit.yaml``, the claims, the Nodes, the datas
 from functools import partial
 from typing import Any, Final
 
-from drkit.backup.recovery_key.install import move_to_disk
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.kube.resources import CLAIMS, NODES
@@ -24,7 +23,9 @@ from drkit.restore.rebuild.node_setups import NodeSetups
 from drkit.restore.rebuild.node_steps import JoinCluster, RestoreDatastore, StartK3sServer
 from drkit.restore.repair.examine import BOOT_SECONDS, await_nodes, has_working_api, look_at
 from drkit.restore.repair.living_nodes import (
-    check_deleted,
+    REMOVAL_SECONDS,
+    await_deletion,
+    config_file,
     discover_dumps,
     has_started,
     living_node,
@@ -51,8 +52,6 @@ from drkit.target.gate.model import AwaitedData, Gate, GateStage
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import TargetMachines
 
-_REMOVAL_SECONDS: Final = 300.0
-
 
 def awaited_data(context: RestoreContext) -> list[AwaitedData]:
     """Return all that pods must not start without. A volume without a backup may yet come from its node."""
@@ -62,6 +61,14 @@ def awaited_data(context: RestoreContext) -> list[AwaitedData]:
         AwaitedData(source=item.source, location=item.location, retry=context.plan.command)
         for item in (*data.sources, *data.files)
     ]
+
+
+def hold_lost_data(call: StepCall) -> None:
+    """Close the gate for the ``awaited_data``."""
+    keeper = gatekeeper(call)
+    gate = keeper.read() or Gate(stage=GateStage.WAITING)
+
+    keeper.close(gate.awaiting(awaited_data(call.context)))
 
 
 def record_fence(call: StepCall) -> None:
@@ -137,9 +144,8 @@ class _NewerData(Stake):
         new_nodes = _new_nodes(context)
 
         if repair.has_api and (awaited := awaited_data(context)):
-            keeper = gatekeeper(call)
-            keeper.close((keeper.read() or Gate(stage=GateStage.WAITING)).awaiting(awaited))
-            keeper.stop_users(awaited)
+            hold_lost_data(call)
+            gatekeeper(call).stop_users(awaited)
 
         for node in new_nodes:
             stop_node(node, machines.planned[node.name].role)
@@ -215,8 +221,7 @@ class RestoreSettings(_RevertStep):
     settings: tuple[tuple[KeyPath, Any], ...]
 
     def run(self, call: StepCall) -> None:
-        assert call.context.site is not None  # noqa: S101 - only a context that checks a plan has none
-        file = move_to_disk(call.context.site.file)
+        file = config_file(call.context)
         loader.update_config(file, dict(self.settings))
 
         # An earlier node may get its address back from its replacement, and has another host key.
@@ -253,12 +258,7 @@ class RebindClaim(_RevertStep):
         patch_if_exists(api, f"{VOLUMES}/{name}", RETAIN)
         for path in (claim_path(ref), f"{VOLUMES}/{name}"):
             api.delete(path)
-            wait_for(
-                f"the deletion of {path}",
-                partial(check_deleted, api, path),
-                seconds=_REMOVAL_SECONDS,
-                error=RestoreFailed,
-            )
+            await_deletion(api, path, f"the deletion of {path}")
 
         reserved = {**self.volume["spec"], "claimRef": {"namespace": ref.namespace, "name": ref.name}}
         api.create(VOLUMES, {**self.volume, "spec": reserved})
@@ -303,7 +303,7 @@ class ReadmitNodes(_RevertStep):
         for name in new_names:
             present = get_if_exists(api, NODES.object_path("", name))
             if present and present["metadata"]["uid"] not in {node.uid for node in lost}:
-                remove_node(api, name, has_controllers=True, seconds=_REMOVAL_SECONDS)
+                remove_node(api, name, has_controllers=True)
 
         update_fenced_nodes(api, admit=[node.name for node in lost])
         for node in self.nodes:
@@ -354,7 +354,7 @@ class BringBackDatastore(_RevertStep):
         context = call.context
         node = living_node(call, self.node)
 
-        was_set_aside = node.run(["test", "-d", self.directory], deadline=_REMOVAL_SECONDS).status == 0
+        was_set_aside = node.run(["test", "-d", self.directory], deadline=REMOVAL_SECONDS).status == 0
         is_own_work = has_started(context, RestoreDatastore.action) or repair_of(context).damage is Damage.QUORUM
         is_fixed_by_user = not is_own_work and has_working_api(context.config, context.topology)
         if is_fixed_by_user or not was_set_aside:
