@@ -6,7 +6,8 @@ from contextlib import ExitStack
 import typer
 
 from drkit.cli.common import is_verbose, print_lines, print_notice, reporter, require_cluster_name, show_json
-from drkit.common.errors import SourceFailed
+from drkit.cli.restore_output import with_refusals
+from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.findings import Severity
 from drkit.common.text_format import format_table, printable
 from drkit.restore.engine.report_output import format_adoption, format_report
@@ -26,17 +27,21 @@ _CONDITIONS = {
 
 
 def show_proposal(site: Site, request: RestoreRequest, *, as_json: bool) -> None:
-    """Print what a repair would do, with its steps."""
+    """Print what a repair would do, with its steps, and exit with 16 if it would be refused."""
     with reporter() as progress:
         proposal = propose_repair(site, request, progress)
 
+    lines = list(_format_proposal(proposal))
+    if proposal.plan:
+        lines += ["", "steps:", *(f"  {step.id}: {printable(step.describe())}" for step in proposal.plan.steps)]
+
     if as_json:
         show_json(proposal)
-        return
+    else:
+        print_lines(with_refusals(lines, proposal.refusals))
 
-    print_lines(_format_proposal(proposal))
-    if proposal.plan:
-        print_lines(["", "steps:", *(f"  {step.id}: {printable(step.describe())}" for step in proposal.plan.steps)])
+    if proposal.refusals:
+        raise typer.Exit(PreflightFailed.exit_code)
 
 
 def run_and_show_repair(site: Site, request: RestoreRequest, confirmation: str, *, as_json: bool) -> None:

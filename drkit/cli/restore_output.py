@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
@@ -22,6 +22,7 @@ from drkit.cli.common import (
 from drkit.cli.undo import approving
 from drkit.common.config_option import add_config_option
 from drkit.common.errors import PreflightFailed, SourceFailed
+from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
@@ -153,13 +154,19 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
     lines += _step_list(plan, pools) if brief else _step_table(plan)
     if plan.estimate and (estimate := list(format_estimate(plan.estimate))):
         lines += ["", *estimate]
-    if not plan.refusals:
+
+    return with_refusals(lines, plan.refusals)
+
+
+def with_refusals(lines: list[str], refusals: Sequence[Finding]) -> list[str]:
+    """Return the lines of a plan, with the reasons why it would not start."""
+    if not refusals:
         return lines
 
     # The verdict is at both ends: a pager shows the start of a long plan, and a terminal its end.
     verdict = "NOT READY: the restore would be refused"
     lines = [f"{verdict}; the reasons follow the steps", "", *lines, "", verdict]
-    for refusal in plan.refusals:
+    for refusal in refusals:
         lines += [f"  ! {printable(line)}" for line in refusal.message.splitlines()]
         lines += [f"    hint: {printable(line)}" for line in refusal.hint.splitlines()]
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime
 
+from drkit.common.findings import Finding
 from drkit.common.text_format import format_age
 from drkit.common.values import Value
 from drkit.restore.engine.open_backups import Backups
@@ -28,6 +29,8 @@ class RepairProposal(Value):
     outages: tuple[str, ...] = ()
     cost: str = ""
     plan: RestorePlan | None = None
+    refusals: tuple[Finding, ...] = ()
+    """Why the plan would not start. Only ``--plan`` lists them; a repair raises the first."""
 
 
 def describe_repair(backups: Backups, plan: RestorePlan, others: Sequence[ExaminedNode] = ()) -> RepairProposal:

@@ -17,6 +17,7 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore import run
+from drkit.restore.engine.assess_plan import assess_plan
 from drkit.restore.engine.open_backups import Backups, open_backups
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.previous_runs import read_previous, read_restore
@@ -62,11 +63,14 @@ class _Due:
 
     proposal: RepairProposal
     carry_out: Callable[[], RestoreReport | None] = lambda: None
+    find_refusals: Callable[[], list[DrkitError]] = list
 
 
 def propose_repair(site: Site, request: RestoreRequest, reporter: Reporter) -> RepairProposal:
     """Return what ``repair_cluster`` would ask first, or raise what it would raise. Nothing is changed."""
-    return _find_due(site, request.replace(operation=Operation.REPAIR), reporter).proposal
+    due = _find_due(site, request.replace(operation=Operation.REPAIR), reporter)
+
+    return due.proposal.replace(refusals=tuple(map(Finding.from_error, due.find_refusals())))
 
 
 def repair_cluster(
@@ -134,7 +138,11 @@ def _find_due(site: Site, request: RestoreRequest, reporter: Reporter) -> _Due:
         return _Due(RepairProposal(nodes=way.nodes))
 
     proposal = describe_repair(preparation.backups, preparation.plan, way.nodes)
-    return _Due(proposal, partial(run.run_prepared, preparation, _is_approved))
+    return _Due(
+        proposal,
+        carry_out=partial(run.run_prepared, preparation, _is_approved),
+        find_refusals=lambda: assess_plan(preparation.backups, preparation.plan).refusals,
+    )
 
 
 def _is_approved(_consequence: str) -> None:

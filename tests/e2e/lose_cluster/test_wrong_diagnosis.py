@@ -108,6 +108,10 @@ def test_living_worker_hands_on_what_it_gets_during_its_repair(owner: Site, netw
     assert "is still a node" in owner.run("restore", "--node=worker", "--plan", expect=16).err
     configure(owner, spares=[spare])
 
+    worker.run("cd /root/.ssh; mv authorized_keys removed_keys")
+    assert "cannot log in to copy its files" in owner.run("restore", "--node=worker", "--plan", expect=16).out
+    worker.run("cd /root/.ssh; mv removed_keys authorized_keys")
+
     server.run("k3s kubectl apply --filename=-", SKIPPED_HOST_PATH)
     server.run("k3s kubectl rollout status --namespace=shop --timeout=180s deployment/cache")
     worker.run("mkdir -p /mnt/cache; echo kept >/mnt/cache/file")
