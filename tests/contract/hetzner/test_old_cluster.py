@@ -185,6 +185,10 @@ def test_repaired_k3s_server_takes_over_its_private_address(
     assert (attachment.ip in created.private) is not is_in_use
     assert provider.ensure_machine(desired, "k3s-mgr") == created
 
+    if old_server == "off":
+        provider.destroy(RESTORE)
+        assert [item.ip for item in require_resource(servers, "k3s-mgr").private_net or []] == [attachment.ip]
+
 
 def test_name_of_an_unrelated_server_is_not_taken_over(api: HetznerStandIn, provider: HetznerProvider) -> None:
     document = create_old_cluster(api)

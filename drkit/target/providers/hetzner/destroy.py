@@ -186,8 +186,12 @@ def _revert_old_servers(api: HetznerApi, restore_id: str) -> Iterator[ResourceRe
     for address in api.client.primary_ips.get_all(label_selector=changed_by_restore):
         yield _revert_primary_ip(api, address)
 
+    old_servers = api.client.servers.get_all(label_selector=changed_by_restore)
+    for server in old_servers:
+        _revert_networks(api, server)
+
     # The load balancers are reverted a second time. In _revert_traffic, an old server that was still without its
-    # Primary IP could not become a target.
+    # addresses could not become a target.
     for balancer in api.client.load_balancers.get_all(label_selector=changed_by_restore):
         _revert_balancer(api, balancer)
         balancer.update(labels=_original_labels(balancer))
@@ -196,15 +200,33 @@ def _revert_old_servers(api: HetznerApi, restore_id: str) -> Iterator[ResourceRe
     for volume in cloud_volumes.fetch_volumes(api, label_selector=changed_by_restore):
         yield cloud_volumes.revert_volume(api, volume)
 
-    for server in api.client.servers.get_all(label_selector=changed_by_restore):
+    for server in old_servers:
         yield _revert_name(api, server)
+
+
+def _revert_networks(api: HetznerApi, server: BoundServer) -> None:
+    original: OriginalServer = naming.original_state(labels_of(server))
+    attached = {attachment.network.id for attachment in server.private_net or ()}
+
+    for attachment in original.get("networks", ()):
+        network = find_by_id(api.client.networks, attachment["network"])
+        if network is None or network.id in attached:
+            continue
+
+        try:
+            api.run_action(partial(server.attach_to_network, network, attachment["ip"]))
+        except ProviderFailed as error:
+            if error.code != "ip_not_available":
+                raise
+            api.reporter.warn(f"{server.name} stays outside {network.name}, because {attachment['ip']} is in use")
 
 
 def _revert_name(api: HetznerApi, server: BoundServer) -> ResourceResult:
     original: OriginalServer = naming.original_state(labels_of(server))
     labels = naming.unmark_changed(labels_of(server))
 
-    is_taken_by_later_restore = find_by_name(api.client.servers, original["name"]) is not None
+    holder = find_by_name(api.client.servers, original["name"])
+    is_taken_by_later_restore = holder is not None and holder.id != server.id
     if is_taken_by_later_restore:
         server.update(labels=labels)
         return ResourceResult("server", str(server.name), RETAINED)

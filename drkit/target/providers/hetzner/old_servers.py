@@ -27,7 +27,12 @@ from drkit.target.providers.base import DesiredResources, OldMachine, OldMachine
 from drkit.target.providers.hetzner import cloud_volumes, load_balancer, servers
 from drkit.target.providers.hetzner.cloud_api import HetznerApi, find_by_name, hurried, id_of, is_created_by, labels_of
 from drkit.target.providers.hetzner.load_balancer import HetznerTarget, routes_to
-from drkit.target.providers.hetzner.original_states import OriginalPrimaryIp, OriginalServer, OriginalVolume
+from drkit.target.providers.hetzner.original_states import (
+    NetworkAttachment,
+    OriginalPrimaryIp,
+    OriginalServer,
+    OriginalVolume,
+)
 
 if TYPE_CHECKING:
     from hcloud.load_balancers import BoundLoadBalancer
@@ -242,12 +247,12 @@ def free_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
     if conflict := _describe_conflict(server, desired):
         raise ProviderFailed(conflict, code="taken")
 
+    labels = _with_original_state(desired, server)
     if desired.replace:
-        _take_addresses(api, desired, server)
+        _take_addresses(api, desired, server, labels)
 
     retired_name = naming.retired_name(name, desired.restore_id)
     api.reporter.note(f"renaming the old Hetzner server {name} to {retired_name}: its replacement takes the name")
-    labels = naming.mark_changed(desired.restore_id, labels_of(server), OriginalServer(name=name))
 
     consequence = (
         f"the node {name} gets the Hetzner server {substitute}, because the old one keeps its name;"
@@ -261,7 +266,17 @@ def free_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
     return available_name
 
 
-def _take_addresses(api: HetznerApi, desired: DesiredResources, server: BoundServer) -> None:
+def _with_original_state(desired: DesiredResources, server: BoundServer) -> dict[str, str]:
+    """Return the labels from which a teardown reverts the server. An interrupted run may have changed it already."""
+    labels = dict(labels_of(server))
+    if labels.get(naming.CHANGED_BY) == desired.restore_id:
+        return labels
+
+    networks = [NetworkAttachment(network=id_of(item.network), ip=item.ip) for item in server.private_net or ()]
+    return naming.mark_changed(desired.restore_id, labels, OriginalServer(name=str(server.name), networks=networks))
+
+
+def _take_addresses(api: HetznerApi, desired: DesiredResources, server: BoundServer, labels: dict[str, str]) -> None:
     replacement = desired.server(str(server.name))
 
     # The server is normally off already. With --old-is-dead, the step ``fence`` has not touched it.
@@ -279,6 +294,7 @@ def _take_addresses(api: HetznerApi, desired: DesiredResources, server: BoundSer
         if attachment.ip == replacement.private_address:
             detach = partial(server.detach_from_network, attachment.network)
             with _optional_if_dead(api, desired, f"the old Hetzner server {server.name} keeps {attachment.ip}"):
+                server.update(labels=labels)
                 api.run_action(detach, ignore=["server_not_attached_to_network"])
 
 

@@ -11,9 +11,10 @@ from typing import Any, NotRequired, TypedDict
 
 
 class OriginalServer(TypedDict):
-    """The name that an old Hetzner server had before its replacement took it over."""
+    """The name that an old Hetzner server had before its replacement took it over, and the private addresses too."""
 
     name: str
+    networks: NotRequired[Sequence[NetworkAttachment]]
 
 
 class OriginalVolume(TypedDict):
@@ -35,7 +36,7 @@ class OriginalFloatingIp(TypedDict):
 
 
 class NetworkAttachment(TypedDict):
-    """A private network, and a load balancer's address in it."""
+    """A private network, and the address of a load balancer or a Hetzner server in it."""
 
     network: int
     ip: str
