@@ -68,7 +68,7 @@ from drkit.cli.restore_options import (
 )
 from drkit.common.config_location import config_candidates
 from drkit.common.config_option import resuming_with
-from drkit.common.errors import UsageError
+from drkit.common.errors import SourceFailed, UsageError
 from drkit.common.findings import Severity
 
 if TYPE_CHECKING:
@@ -333,11 +333,12 @@ def teardown(
 
         result = revert_repair(site, repair, ask, progress) if repair else tear_down(site, to, ask, progress)
 
-        if repair and not repair.removed:
-            for finding in protect_again(site.file, progress):
-                progress.note(
-                    finding.message if finding.severity is Severity.OK else f"{finding.message}; {finding.hint}"
-                )
+        for item in result.unrestored:
+            progress.warn(f"{item.what} is not back: {item.reason}; run: {item.retry}")
+
+        protection = list(protect_again(site.file, progress)) if repair and not repair.removed else []
+        for finding in protection:
+            progress.note(finding.message if finding.severity is Severity.OK else f"{finding.message}; {finding.hint}")
 
         # If the deleted cluster was adopted, drkit.yaml still names it, and has to be rewritten.
         if revert_config(site.file, result.restore):
@@ -346,12 +347,16 @@ def teardown(
                 " back up the old one, or restore with --at and a time before that restore"
             )
 
+    if repair:
+        summary = f"the repair {result.restore} is taken back"
+    else:
+        summary = f"restore {result.restore} to {to}: {'destroyed' if result.resources else 'nothing to remove'}"
+
     if as_json:
         show_json(result)
-        return
-
-    print_lines(f"{resource.kind} {resource.name}: {resource.outcome}" for resource in result.resources)
-    if repair:
-        print_line(f"the repair {result.restore} is taken back")
     else:
-        print_line(f"restore {result.restore} to {to}: {'destroyed' if result.resources else 'nothing to remove'}")
+        print_lines(f"{resource.kind} {resource.name}: {resource.outcome}" for resource in result.resources)
+        print_line(summary)
+
+    if result.unrestored or any(finding.is_failure for finding in protection):
+        raise typer.Exit(SourceFailed.exit_code)

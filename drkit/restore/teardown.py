@@ -29,8 +29,9 @@ from drkit.steps.leftovers import KEPT_FOR
 from drkit.steps.policies import Operation
 from drkit.steps.repair import REPAIR_JOURNALS
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restore_journal import RestoreHistory, record_status
+from drkit.steps.restore_journal import RestoreHistory, StatusEntry, record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
+from drkit.steps.results import UnrestoredItem
 from drkit.steps.target_lock import lock_target
 from drkit.target.machines import ip_family
 from drkit.target.providers import factory, naming
@@ -47,6 +48,8 @@ class DestroyedRestore(Value):
 
     restore: str
     resources: tuple[ResourceResult, ...]
+    unrestored: tuple[UnrestoredItem, ...] = ()
+    """What does not work again after a repair was taken back."""
 
 
 def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> DestroyedRestore:
@@ -141,19 +144,23 @@ def revert_repair(site: Site, repair: RestoreSummary, confirm: Confirm, reporter
     Raises:
         PreflightFailed: that is not possible. Nothing was changed.
     """
+    if repair.removed:
+        return DestroyedRestore(restore=repair.restore_id, resources=())
+
     history = read_restore(repair.path)
+    backups = open_backups(site, RestoreRequest(), reporter)
+    check_revert(backups, history)
 
-    if not repair.removed:
-        backups = open_backups(site, RestoreRequest(), reporter)
-        check_revert(backups, history)
+    confirm(
+        f"this takes back the repair {repair.restore_id}: every application may be interrupted, and has its state"
+        " from before the repair afterwards; the files from after the repair are saved first"
+    )
+    earlier_entries = len(history.entries)
+    history = revert(backups, history)
 
-        confirm(
-            f"this takes back the repair {repair.restore_id}: every application may be interrupted, and has its state"
-            " from before the repair afterwards; the files from after the repair are saved first"
-        )
-        history = revert(backups, history)
-
-    return DestroyedRestore(restore=repair.restore_id, resources=_deleted_resources(history))
+    statuses = [entry for entry in history.entries[earlier_entries:] if isinstance(entry, StatusEntry)]
+    unrestored = tuple(item for status in statuses for item in status.unrestored)
+    return DestroyedRestore(restore=repair.restore_id, resources=_deleted_resources(history), unrestored=unrestored)
 
 
 def _describe_deletion(summary: RestoreSummary) -> str:

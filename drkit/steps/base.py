@@ -36,9 +36,10 @@ from drkit.steps.plan_contents import DataLocation, PendingData, PlannedChange, 
 from drkit.steps.plan_findings import PlanCode, messages_of, with_code
 from drkit.steps.policies import Policies
 from drkit.steps.recovered_points import RECOVERED
-from drkit.steps.repair import REPAIR_JOURNALS
+from drkit.steps.repair import REPAIR_JOURNALS, DataDirectory
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.results import (
+    DirectoriesEntry,
     DoneByHand,
     GivenUp,
     JournalValue,
@@ -469,6 +470,8 @@ class RestoreContext:
     """The results of the completed steps, by id."""
     saves: list[SavedEntry] = field(default_factory=list)
     """What the stakes have saved in all attempts, oldest first."""
+    directories: list[DataDirectory] = field(default_factory=list)
+    """The volumes that the stakes have found on nodes in all attempts, oldest first."""
     consent: Consent = field(default_factory=Consent)
     reverts: set[str] = field(default_factory=set)
     """The ids of the steps that would take back the changes of all attempts."""
@@ -574,7 +577,7 @@ class StepCall:
     """The step was started before, and any part of it may already be done."""
     task: Task
     """Receives the progress in bytes."""
-    record: Callable[[StepMessage | ChangeEntry | SavedEntry], None]
+    record: Callable[[StepMessage | ChangeEntry | SavedEntry | DirectoriesEntry], None]
     unrestored: list[UnrestoredItem] = field(default_factory=list)
 
     @property

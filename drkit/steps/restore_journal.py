@@ -20,7 +20,7 @@ from drkit.steps.base import ChangeEntry, RestorePlan, Step
 from drkit.steps.consent import Consent, LossEntry
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, read_entries
-from drkit.steps.results import SavedEntry, StepMessage, StepResult, StoredResult, UnrestoredItem
+from drkit.steps.results import DirectoriesEntry, SavedEntry, StepMessage, StepResult, StoredResult, UnrestoredItem
 from drkit.vault.points.archive_names import slug
 
 E = TypeVar("E")
@@ -74,7 +74,15 @@ class VaultsEntry(Value):
 
 
 RestoreEntry = Annotated[
-    PlanEntry | AttemptEntry | StatusEntry | VaultsEntry | StepMessage | ChangeEntry | SavedEntry | LossEntry,
+    PlanEntry
+    | AttemptEntry
+    | StatusEntry
+    | VaultsEntry
+    | StepMessage
+    | ChangeEntry
+    | SavedEntry
+    | DirectoriesEntry
+    | LossEntry,
     Field(discriminator="entry"),
 ]
 

@@ -10,6 +10,7 @@ from pydantic import Field, PlainSerializer, PlainValidator
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask_document
 from drkit.common.values import Ref, Value, from_document, to_document
+from drkit.steps.repair import DataDirectory
 
 _CLASSES: dict[str, type[JournalValue]] = {}
 
@@ -136,6 +137,13 @@ class SavedEntry(Value):
     """When the save began, on that node's clock."""
     is_carried_over: bool = False
     """Later steps read these sources from this point, and not from the planned one."""
+
+
+class DirectoriesEntry(Value):
+    """Where the nodes had volumes when a stake asked the API server, which a later attempt may find stopped."""
+
+    entry: Literal["directories"] = "directories"
+    directories: tuple[DataDirectory, ...]
 
 
 def dump_with_class(value: JournalValue) -> dict[str, Any]:

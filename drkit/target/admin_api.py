@@ -127,6 +127,10 @@ class AdminApi:
         if self._api is None and not has_started:
             return None
 
+        return self.fail_fast_reader()
+
+    def fail_fast_reader(self) -> HttpApi:
+        """Return a client for looking at a cluster that may be down. It gives up quickly, and acquires no lease."""
         with self._lock:
             return self._open_route().create_client(FAIL_FAST_LIMITS)
 

@@ -116,7 +116,7 @@ class _OldVolumes(Stake):
         from drkit.restore.workloads import node_data, save_sources  # noqa: PLC0415 - slow to import
 
         known = list(node_data.backed_up_directories(call.context.sources.values()))
-        volumes = node_data.open_directories(call.context.config, node, node_data.find_directories(node, known))
+        volumes = node_data.open_node_volumes(call.context, node, known)
         save_sources.save_sources(call, f"the files of {node.name}", volumes, node=node.name)
 
 

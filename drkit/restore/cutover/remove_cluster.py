@@ -6,8 +6,8 @@ from drkit.common.errors import NodeUnreachable
 from drkit.common.process import DeadlineExceeded
 from drkit.restore.cutover.delete_resources import DeletedResources, delete_resources
 from drkit.restore.cutover.fencing import Fence
-from drkit.restore.workloads.node_data import backed_up_directories, find_directories, open_directories, stop_node
-from drkit.restore.workloads.save_sources import CannotSave, save_sources
+from drkit.restore.workloads.node_data import backed_up_directories, open_node_volumes, stop_node
+from drkit.restore.workloads.save_sources import CannotSave, look_for_volumes, save_sources
 from drkit.steps.base import Stake, Step, StepCall, StepCategory
 from drkit.steps.results import OldDnsRecord
 from drkit.target.gate.rebuild_steps import OpenGate, ReleaseReadyPods
@@ -28,13 +28,20 @@ class _NewCluster(Stake):
         if Fence().id not in context.started:
             return
 
-        for name in context.shared(TargetMachines).created:
-            is_saved = any(saved.node == _as_new(name) for saved in context.saves)
+        machines = context.shared(TargetMachines)
+        saved = {entry.node for entry in context.saves}
+
+        # The other machines run only etcd.
+        names = [name for name in machines.created if name in machines.planned]
+        if has_released_pods(context.started):
+            look_for_volumes(call, [machines.node(name) for name in names])
+
+        for name in names:
             try:
-                if not is_saved:
-                    self._stop_and_save(call, name)
+                self._stop_and_save(call, name)
             except (NodeUnreachable, DeadlineExceeded) as error:  # its loss may be why the restore has failed
-                context.reporter.warn(f"could not stop k3s on {name}, or save its files: {error}; keep it off")
+                if _as_new(name) not in saved:
+                    context.reporter.warn(f"could not stop k3s on {name}, or save its files: {error}; keep it off")
             except CannotSave as error:
                 error.add_hint(f"to go on without its files, power off {name}, and run the command again")
                 raise
@@ -42,8 +49,6 @@ class _NewCluster(Stake):
     def _stop_and_save(self, call: StepCall, name: str) -> None:
         context = call.context
         machines = context.shared(TargetMachines)
-        if name not in machines.planned:  # it runs only etcd
-            return
 
         node = machines.node(name)
         stop_node(node, machines.planned[name].role)
@@ -52,7 +57,7 @@ class _NewCluster(Stake):
 
         directories = backed_up_directories(context.sources.values())
         known = [item.replace(node=node.name) for item in directories if machines.successors().get(item.node) == name]
-        volumes = open_directories(context.config, node, find_directories(node, known))
+        volumes = open_node_volumes(context, node, known)
         save_sources(call, f"the files of {name}", volumes, node=_as_new(name))
 
 

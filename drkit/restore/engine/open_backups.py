@@ -30,7 +30,7 @@ from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recove
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, RestoreHistory
 from drkit.steps.restore_summaries import points_in_use
-from drkit.steps.results import RecoveredPoints, SavedEntry, StepMessage
+from drkit.steps.results import DirectoriesEntry, RecoveredPoints, SavedEntry, StepMessage
 from drkit.vault.base import ConfiguredVaults, Vault
 from drkit.vault.copies.copied_vault import report_to
 from drkit.vault.linked_archives import LinkedArchives
@@ -199,6 +199,7 @@ class Backups:
         context.consent = history.consent(plan.request)
         context.reverts = {step.id for step in history.reverts}
         context.saves = history.entries_of(SavedEntry)
+        context.directories = [item for entry in history.entries_of(DirectoriesEntry) for item in entry.directories]
         return context
 
     def reverting(self, history: RestoreHistory, stack: ExitStack, first: Sequence[Step] = ()) -> RestoreContext:

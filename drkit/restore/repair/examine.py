@@ -175,23 +175,20 @@ def look_at(cluster: ClusterConfig, node: ExaminedNode) -> ExaminedNode:
     return node.replace(condition=condition, access=NodeAccess.READABLE)
 
 
-def await_nodes(config: Config, topology: ClusterTopology, booting: Collection[str] = ()) -> list[str]:
-    """Wait until each node on which k3s runs is ready, and the ``booting`` ones answer. Return those that do not."""
+def await_nodes(config: Config, topology: ClusterTopology, booting: Collection[str] = ()) -> tuple[ExaminedNode, ...]:
+    """Return the nodes once each on which k3s runs is ready and the ``booting`` ones answer, or after a time limit."""
 
     def examine() -> tuple[ExaminedNode, ...]:
         with ExitStack() as stack, suppress(_OnlyKubeconfigWorks):  # the API server has come up between two looks
             return examine_cluster(config, topology, stack).nodes
         return ()
 
-    def find_silent(nodes: Iterable[ExaminedNode]) -> list[str]:
-        return [node.name for node in nodes if node.name in booting and node.is_lost]
-
     def has_settled(nodes: tuple[ExaminedNode, ...]) -> bool:
         are_starting = any(node.condition is NodeCondition.RUNNING for node in nodes)
-        return bool(nodes) and not (are_starting or find_silent(nodes))
+        are_silent = any(node.name in booting and node.is_lost for node in nodes)
+        return bool(nodes) and not (are_starting or are_silent)
 
-    nodes = poll(examine, until=has_settled, seconds=BOOT_SECONDS, interval=2)
-    return find_silent(nodes)
+    return poll(examine, until=has_settled, seconds=BOOT_SECONDS, interval=2)
 
 
 def _connect_api(cluster: ClusterConfig, server: ExaminedNode, stack: ExitStack) -> KubeApi:

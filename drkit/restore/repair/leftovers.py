@@ -42,7 +42,8 @@ def record_replaced_node(context: RestoreContext, node: ExaminedNode) -> None:
         return
 
     repair = repair_of(context)
-    directories = tuple(directory for directory in repair.directories if directory.node == node.name)
+    on_node = [item for item in (*repair.directories, *context.directories) if item.node == node.name]
+    directories = tuple({item.path: item for item in on_node}.values())
     names = {f"volumes/{directory.claim}" for directory in directories}
     sizes = {
         source.name: source.size for point in reversed(context.catalog.points) for source in point.sources if source.ok

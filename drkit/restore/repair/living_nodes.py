@@ -22,7 +22,7 @@ from drkit.config.model import Config
 from drkit.restore.rebuild import install_k3s
 from drkit.restore.rebuild.datastore import set_datastore_aside
 from drkit.restore.rebuild.node_setups import NodeSetups
-from drkit.restore.workloads.node_data import find_directories, open_directories
+from drkit.restore.workloads.node_data import open_node_volumes
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import discover_all
 from drkit.sources.k3s.config_editor import K3sConfigEditor
@@ -74,7 +74,7 @@ def open_volumes(context: RestoreContext, node: Node) -> list[OpenedVolume]:
         if node.name in {directory.node, replaced.get(directory.node)}
     ]
 
-    return open_directories(context.config, node, find_directories(node, known))
+    return open_node_volumes(context, node, known)
 
 
 def discover_dumps(config: Config, selectors: Collection[str]) -> list[Source]:

@@ -9,6 +9,7 @@ The pods keep serving meanwhile. Those that must not go on are ended only when t
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from operator import attrgetter
@@ -19,6 +20,7 @@ from drkit.cluster.k3s import DATA_DIRECTORY
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
 from drkit.cluster.kube.resources import CLAIMS, CLUSTERS, PODS
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import HOSTNAME_LABEL
 from drkit.cluster.views.postgres import CLUSTER_LABEL, ROLE_LABEL
 from drkit.cluster.workloads.claims import VOLUMES, local_path
@@ -30,6 +32,7 @@ from drkit.restore.rebuild import cluster_api, install_k3s
 from drkit.restore.rebuild.node_setups import DATASTORE
 from drkit.restore.rebuild.node_steps import StartApi
 from drkit.restore.repair.living_nodes import delete_pods, living_node, repair_of
+from drkit.restore.repair.revert_steps import NEWER_DATA
 from drkit.restore.repair.stakes import SURVIVING_DATA
 from drkit.restore.workloads.node_data import LOCAL_PATH, end_pods, find_directories, list_pods
 from drkit.sources.volumes.steps import claim_path
@@ -38,6 +41,7 @@ from drkit.steps.repair import DataDirectory, ExaminedNode
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.gate.data_users import claims_of
+from drkit.target.machines import TargetMachines
 
 _BINDINGS: Final = [f"/apis/rbac.authorization.k8s.io/v1/{kind}" for kind in ("rolebindings", "clusterrolebindings")]
 _PROXY_GRACE_SECONDS: Final = 2
@@ -115,7 +119,7 @@ class ListContainers(Step):
 
         for node in repair_of(call.context).survivors:
             try:
-                listing = json.loads(install_k3s.run_script(living_node(call, node), _LIST_CONTAINERS_SCRIPT))
+                containers += _list_containers(living_node(call, node))
             except (RestoreFailed, ValueError) as error:
                 raise PreflightFailed(
                     f"cannot list the containers of {node.name}, so an application that was upgraded since the backup"
@@ -123,9 +127,43 @@ class ListContainers(Step):
                     "if none was upgraded, skip this step",
                 ) from error
 
-            containers += [_parse_container(item) for item in fields.items(listing, "containers")]
-
         return WorkerContainers(containers=tuple(containers))
+
+
+class RefuseOlderImages(Step):
+    """Part of a revert, which brings the earlier datastore back while the surviving nodes keep their files."""
+
+    action = "refuse-older-images"
+    title = "check that no application was upgraded since the repair"
+    category = StepCategory.CLUSTER
+    stakes = (NEWER_DATA,)
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        if cls.action in context.results:
+            return
+
+        earlier_images = defaultdict(set)
+        for item in (item for result in context.results_of(WorkerContainers) for item in result.containers):
+            earlier_images[item.namespace, item.name].add(item.image)
+
+        nodes = map(context.shared(TargetMachines).existing_node, repair_of(context).survivors)
+        for item in (item for node in nodes for item in _list_containers(node)):
+            earlier = earlier_images[item.namespace, item.name]
+            if earlier and item.image not in earlier:
+                raise PreflightFailed(
+                    f"{item.namespace}/{item.pod} has got the image {item.image} since the repair, and its older"
+                    " version would start on newer files; nothing was changed",
+                    "to bring back an application's earlier state: drkit undo NAME",
+                )
+
+    def run(self, call: StepCall) -> None:
+        """Do nothing more: the preflight has to refuse before the revert changes anything."""
+
+
+def _list_containers(node: Node) -> list[StartedContainer]:
+    listing = json.loads(install_k3s.run_script(node, _LIST_CONTAINERS_SCRIPT))
+    return [_parse_container(item) for item in fields.items(listing, "containers")]
 
 
 def _parse_container(container: Object) -> StartedContainer:
@@ -373,6 +411,8 @@ class RestartWatchers(Step):
 
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
+        call.before_change(RefuseOlderImages())
+
         accounts = _accounts_with_roles(api)
         backup_time = _backup_time(call.context)
 

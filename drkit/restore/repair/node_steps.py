@@ -87,7 +87,8 @@ class RestartMachines(Step):
         restarted = infrastructure.provider.restart_old_machines(infrastructure.desired)
         refused = [node.name for node in repair_of(context).lost if node.name not in restarted]
 
-        silent = await_nodes(context.config, context.topology, restarted) if restarted else []
+        nodes = await_nodes(context.config, context.topology, restarted) if restarted else ()
+        silent = [node.name for node in nodes if node.name in restarted and node.is_lost]
         return RestartedMachines(silent=(*refused, *silent))
 
 
@@ -103,6 +104,7 @@ class FenceNodes(Step):
     title = "power off {nodes}, or stop k3s there"
     category = StepCategory.MACHINES
     stakes = (LOST_NODES, LIVING_DATASTORE)
+    previews_preflight = True
 
     nodes: str
 

@@ -3,15 +3,18 @@
 They run in the opposite order: ``drkit.yaml``, the claims, the Nodes, the datastore, the machines, and last the gate.
 """
 
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from pathlib import PurePosixPath
+from typing import Any, ClassVar, Final
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.kube.resources import CLAIMS, NODES
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.workloads.claims import VOLUMES, affinity_hostnames, claim_key
-from drkit.common.errors import KubeRefused, PreflightFailed, RestoreFailed
+from drkit.common.errors import KubeRefused, NodeUnreachable, PreflightFailed, RestoreFailed
+from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.config import loader
 from drkit.config.references import KeyPath
@@ -36,15 +39,15 @@ from drkit.restore.repair.living_nodes import (
     set_aside,
     write_configuration,
 )
-from drkit.restore.workloads.node_data import stop_node
-from drkit.restore.workloads.save_sources import save_sources
+from drkit.restore.workloads.node_data import LOCAL_PATH, stop_node
+from drkit.restore.workloads.save_sources import look_for_volumes, save_sources
 from drkit.sources.k3s.config_editor import K3sConfigEditor
 from drkit.sources.kinds import allow_writes
 from drkit.sources.volumes.steps import claim_path
 from drkit.sources.volumes.surviving_steps import RETAIN, unbound_claim
 from drkit.steps.base import RestoreContext, Stake, Step, StepCall, StepCategory
 from drkit.steps.leftovers import forget_leftover
-from drkit.steps.repair import Damage, ExaminedNode
+from drkit.steps.repair import Damage, ExaminedNode, NodeAccess, NodeCondition
 from drkit.target.admin_api import AdminApi, admin_api
 from drkit.target.fenced_nodes import update_fenced_nodes
 from drkit.target.gate.keeper import gatekeeper
@@ -120,18 +123,28 @@ class _NewerData(Stake):
         if not self._is_unsaved(context):
             return
 
-        repair = repair_of(context)
-        under_control = set()
+        can_be_powered_on = set()
         if context.target.creates_machines:
             infrastructure = context.shared(Infrastructure)
             statuses = infrastructure.provider.old_machine_statuses(infrastructure.desired)
-            under_control = {status.name for status in statuses if status.exists}
+            can_be_powered_on = {status.name for status in statuses if status.exists and status.off}
 
-        for node in repair.lost:
-            if node.name not in under_control and not look_at(context.config.cluster, node).is_readable:
+        taken_addresses = context.shared(TargetMachines).addresses()
+        for node in repair_of(context).lost:
+            has_given_address = node.address in taken_addresses
+            is_own_spare = has_given_address and not context.target.creates_machines
+            if is_own_spare or node.access is NodeAccess.BLANK:
+                raise PreflightFailed(
+                    f"{node.name} was reinstalled, so it cannot take its place again; nothing was changed",
+                    "to bring back earlier data: drkit undo NAME",
+                )
+
+            if node.name in can_be_powered_on:
+                continue
+            if has_given_address or not look_at(context.config.cluster, node).is_readable:
                 raise PreflightFailed(
                     f"{node.name} does not answer, so it cannot take its place again; nothing was changed",
-                    "start it, and run this command again",
+                    "start it, or power it off if it is at Hetzner, and run this command again",
                 )
 
     def secure(self, call: StepCall) -> None:
@@ -142,6 +155,7 @@ class _NewerData(Stake):
         repair = repair_of(context)
         machines = context.shared(TargetMachines)
         new_nodes = _new_nodes(context)
+        look_for_volumes(call, [*new_nodes, *(living_node(call, node) for node in repair.survivors)])
 
         if repair.has_api and (awaited := awaited_data(context)):
             hold_lost_data(call)
@@ -151,19 +165,34 @@ class _NewerData(Stake):
             stop_node(node, machines.planned[node.name].role)
 
         volumes = [volume for node in new_nodes for volume in open_volumes(context, node)]
-        lost_claims = set(map(claim_key, repair.data.claims))
+        lost_claims = {claim for item in repair.data.files for claim in item.location.claims}
         for survivor in repair.survivors:
             on_survivor = open_volumes(context, living_node(call, survivor))
             moved = [volume for volume in on_survivor if volume.claim in lost_claims]
             volumes += moved if repair.has_api else on_survivor
 
-            for volume in moved:
-                record_directory(call, survivor, volume.directory.path)
+            # A prune deletes what is recorded, and another volume may get any path but one of local-path.
+            for path in (volume.directory.path for volume in moved):
+                if LOCAL_PATH.fullmatch(PurePosixPath(path).name):
+                    record_directory(call, survivor, path)
 
         save_sources(call, "the files from after the repair", volumes, node=_AFTER_REPAIR)
 
     def _is_unsaved(self, context: RestoreContext) -> bool:
         return _has_run_pods(context) and not any(saved.node == _AFTER_REPAIR for saved in context.saves)
+
+
+class _NewMachines(Stake):
+    """The disks of the replacements. After an interrupted revert, they may have more than it has saved."""
+
+    def secure(self, call: StepCall) -> None:
+        context = call.context
+        was_interrupted = any(step.id in context.started for step in context.plan.steps)
+
+        for node in _new_nodes(context) if was_interrupted else ():
+            with suppress(NodeUnreachable, DeadlineExceeded):  # that revert may have deleted it
+                stop_node(node, context.shared(TargetMachines).planned[node.name].role)
+                save_sources(call, f"the newest files of {node.name}", open_volumes(context, node), node=_AFTER_REPAIR)
 
 
 _AFTER_REPAIR: Final = "(replacements)"
@@ -188,7 +217,7 @@ def _new_nodes(context: RestoreContext) -> list[Node]:
 
 class _RevertStep(Step):
     category = StepCategory.CLUSTER
-    stakes = (NEWER_DATA,)
+    stakes: ClassVar[tuple[Stake, ...]] = (NEWER_DATA,)
     instead_of_done = "run the command again"
 
 
@@ -369,6 +398,7 @@ class GiveUpNewMachines(_RevertStep):
 
     action = "give-up-machines"
     title = "delete the new machines, or release the spare ones"
+    stakes = (NEWER_DATA, _NewMachines())
 
     def run(self, call: StepCall) -> DeletedResources:
         context = call.context
@@ -412,9 +442,22 @@ class StartOldNodes(_RevertStep):
                 install_k3s.stop_k3s(living_node(call, node), node.role)
             self._start(call, node)
 
-        await_nodes(context.config, context.topology)
+        if _has_run_pods(context):
+            self._name_unready(call)
+        else:
+            await_nodes(context.config, context.topology)
+
         if dumps := repair.copied_dumps:
             allow_writes(discover_dumps(context.config, dumps))
+
+    def _name_unready(self, call: StepCall) -> None:
+        """Let the revert go on, because only a further repair can replace a node that is still broken."""
+        context = call.context
+        earlier = [node.name for node in repair_of(context).lost]
+
+        for node in await_nodes(context.config, context.topology, booting=earlier):
+            if node.condition is not NodeCondition.READY:
+                call.partial(f"the node {node.name}", reason="it is not ready", retry="drkit restore")
 
     def _start(self, call: StepCall, node: ExaminedNode) -> None:
         cluster = call.context.config.cluster

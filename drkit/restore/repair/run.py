@@ -17,7 +17,7 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore import run
-from drkit.restore.engine.assess_plan import assess_plan
+from drkit.restore.engine.assess_plan import assess_plan, probe_target
 from drkit.restore.engine.open_backups import Backups, open_backups
 from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.previous_runs import read_previous, read_restore
@@ -26,9 +26,11 @@ from drkit.restore.engine.revert import revert
 from drkit.restore.repair.examine import await_nodes
 from drkit.restore.repair.leftovers import save_replaced_nodes
 from drkit.restore.repair.load_steps import LoadedData
+from drkit.restore.repair.node_steps import FenceNodes
 from drkit.restore.repair.proposal import RepairProposal, describe_repair
 from drkit.restore.repair.stakes import has_replaced
 from drkit.restore.repair.way import NothingToRepair, RepairWay
+from drkit.steps.base import RestorePlan
 from drkit.steps.executor import check_stakes
 from drkit.steps.policies import Operation
 from drkit.steps.repair import REPAIR_JOURNALS, Damage
@@ -141,8 +143,14 @@ def _find_due(site: Site, request: RestoreRequest, reporter: Reporter) -> _Due:
     return _Due(
         proposal,
         carry_out=partial(run.run_prepared, preparation, _is_approved),
-        find_refusals=lambda: assess_plan(preparation.backups, preparation.plan).refusals,
+        find_refusals=partial(_find_refusals, preparation.backups, preparation.plan),
     )
+
+
+def _find_refusals(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
+    replaces_nodes = bool(plan.steps_of(FenceNodes))
+
+    return assess_plan(backups, plan).refusals + (probe_target(backups, plan) if replaces_nodes else [])
 
 
 def _is_approved(_consequence: str) -> None:

@@ -15,7 +15,7 @@ from drkit.restore.repair.living_nodes import discover_dumps, has_started, livin
 from drkit.restore.repair.lost_data import pinned_directories, read_storage
 from drkit.restore.repair.revert_steps import record_fence
 from drkit.restore.workloads.node_data import has_changed_since, read_clock, stop_node
-from drkit.restore.workloads.save_sources import CannotSave, save_sources
+from drkit.restore.workloads.save_sources import CannotSave, look_for_volumes, save_sources
 from drkit.sources.kinds import stop_writes
 from drkit.steps.base import RestoreContext, Stake, StepCall
 from drkit.steps.repair import ExaminedNode, NodeAccess, NodeCondition, Repair
@@ -136,6 +136,8 @@ class _LostNodes(Stake):
         """Send most files before the outage begins, and take the dumps that only a running node can give."""
         context = call.context
         is_running = node.condition is not NodeCondition.STOPPED
+        if repair_of(context).has_api:
+            look_for_volumes(call, [living_node(call, node)])
 
         if is_running and context.site and (volumes := open_volumes(context, living_node(call, node))):
             create_point(context.site, volumes, SystemClock(), context.reporter, before_undo=True)

@@ -15,6 +15,7 @@ from drkit.restore.rebuild import install_k3s
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.source import OpenedVolume
+from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import Role
 from drkit.steps.repair import DataDirectory
 from drkit.vault.points.descriptor import SourceEntry
@@ -136,6 +137,11 @@ def open_directories(config: Config, node: Node, directories: Iterable[DataDirec
         OpenedVolume.of(directory.claim, VolumeDirectory(node=node, path=directory.path), config.default_data_vaults)
         for directory in directories
     ]
+
+
+def open_node_volumes(context: RestoreContext, node: Node, planned: Iterable[DataDirectory]) -> list[OpenedVolume]:
+    """Return the sources that read each volume which a node has now, given those that the plan expects there."""
+    return open_directories(context.config, node, find_directories(node, [*planned, *context.directories]))
 
 
 def read_clock(node: Node) -> str:

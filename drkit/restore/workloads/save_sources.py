@@ -3,14 +3,20 @@
 from collections.abc import Sequence
 
 from drkit.backup.create_point import create_point
-from drkit.common import stall_timer
+from drkit.cluster.nodes.base import Node
+from drkit.common import process, stall_timer
 from drkit.common.clock import SystemClock
-from drkit.common.errors import BackupFailed, PreflightFailed
+from drkit.common.errors import BackupFailed, DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import InventoryReport
+from drkit.sources.inventory.host_paths import find_host_data
+from drkit.sources.inventory.storage import read_storage
+from drkit.sources.inventory.volumes import list_directories
 from drkit.steps.base import RestoreContext, StepCall
-from drkit.steps.results import SavedEntry
+from drkit.steps.repair import DataDirectory
+from drkit.steps.results import DirectoriesEntry, SavedEntry
+from drkit.target.admin_api import AdminApi
 from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.site import Site
 
@@ -34,6 +40,31 @@ def store_all(
         raise CannotSave(f"cannot save {', '.join(failed)}", "fix the errors above")
 
     return outcome.descriptor
+
+
+def look_for_volumes(call: StepCall, nodes: Sequence[Node]) -> None:
+    """Record where these nodes have volumes now. A ``hostPath`` or a static volume may be newer than the plan.
+
+    Call this while k3s runs. Only the API server knows of such a directory.
+    """
+    context = call.context
+    by_name = {node.name: node for node in nodes}
+
+    try:
+        storage = read_storage(context.shared(AdminApi).fail_fast_reader())
+    except DrkitError as error:
+        process.check_interrupt()
+        if not context.directories:
+            context.reporter.warn(f"only local-path and the volumes of the backup can be saved: {error.message}")
+        return
+
+    found = [
+        DataDirectory(node=node, claim=claim, path=path)
+        for claim, node, path in list_directories(storage, find_host_data(storage, by_name))
+        if node in by_name
+    ]
+    call.record(DirectoriesEntry(directories=tuple(found)))
+    context.directories += found
 
 
 def save_sources(

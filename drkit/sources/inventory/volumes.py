@@ -64,6 +64,18 @@ def find_volumes(
     return [*claims, *(_without_inner_sources(volume, host_volumes, directories) for volume in host_volumes)]
 
 
+def list_directories(storage: ClusterStorage, host_data: Sequence[HostData]) -> Iterator[tuple[Ref, str, str]]:
+    """Yield the name, the node and the path of each volume on a node's disk, whether it is backed up or not."""
+    directories = list(_claim_directories(storage, skipped=()))
+    for directory in directories:
+        yield from ((directory.claim, node, str(directory.path)) for node in sorted(directory.nodes))
+
+    for data in host_data:
+        is_data = not (data.is_file or data.is_of_storage_driver or data.is_of_node_agent)
+        if is_data and not any(directory.covers(data) for directory in directories):
+            yield data.ref, data.directory.node, data.directory.path
+
+
 @dataclass(frozen=True, kw_only=True)
 class _ClaimDirectory:
     """The directory of a claim's local volume."""

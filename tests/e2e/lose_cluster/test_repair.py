@@ -102,6 +102,9 @@ def test_only_node_keeps_what_is_newer_than_its_datastore(owner: Site, network: 
     server.run(f"rm {STARTED_PODS}/blog_web-*; k3s kubectl apply --filename=-; {AWAIT_BLOG}", NEW_APPLICATION)
     assert server.run(f"cat {STARTED_PODS}/blog_web-* | sort --unique").split() == ["post"]
 
+    server.run(f"k3s kubectl set image --namespace=shop deployment/web web=nginx:3; {AWAIT_SHOP}")
+    assert "would start on newer files" in owner.run("restore", "teardown", "--confirm=k3s", expect=16).err
+
     # Only a prune deletes the damaged datastore, once it is a week old and has a backup.
     (previous,) = server.run("ls -d /var/lib/rancher/k3s/server-before-*").split()
     assert f"left by a repair: server:{previous} (" in owner.run("status", "--json", expect=None).out

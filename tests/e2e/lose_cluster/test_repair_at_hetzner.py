@@ -70,6 +70,8 @@ def test_worker_is_powered_on_and_replaced_only_if_its_host_fails(owner: Site, n
         assert new.run("tailscale ip") == IN_TAILNET
         assert admitted_to_ssh(project) == set(OWNER)
 
+        assert "cannot take its place again" in owner.run("restore", "teardown", "--confirm=k3s", expect=16).err
+
 
 def test_only_server_is_replaced_under_its_name_and_gets_it_back(owner: Site, network: HollowNetwork) -> None:
     with hollow_hetzner(owner, network, install_programs) as project:

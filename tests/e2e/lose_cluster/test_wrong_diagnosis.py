@@ -36,6 +36,12 @@ def add_order(node: HollowServer, order: str) -> None:
     node.run(f"echo {order} >>$(echo {STORAGE}/*_shop_data/orders)")
 
 
+def start_cache(server: HollowServer, worker: HollowServer) -> None:
+    server.run("k3s kubectl apply --filename=-", SKIPPED_HOST_PATH)
+    server.run("k3s kubectl rollout status --namespace=shop --timeout=180s deployment/cache")
+    worker.run("mkdir -p /mnt/cache; echo kept >/mnt/cache/file")
+
+
 def cut_off(server: HollowServer, worker: HollowServer) -> None:
     run_script(f"ip link set port{worker.pid} down")
     await_not_ready(server, worker)
@@ -76,7 +82,9 @@ def test_worker_that_is_back_keeps_its_place_and_can_hand_its_files_on(owner: Si
     assert spare.run(f"cat {STARTED_PODS}/shop_web-* | sort --unique") == "orders\n"
 
     add_order(spare, "last")
+    start_cache(server, spare)
     (saved,) = re.findall(r"are saved in backup (\S+)", owner.run(*TEAR_DOWN).err)
+    assert "hostpath_mnt_cache" in owner.run("backups", "show", saved).out
     server.run(AWAIT_SHOP)
     assert server.objects("nodes").keys() == {"server", "worker"}
 
@@ -112,9 +120,7 @@ def test_living_worker_hands_on_what_it_gets_during_its_repair(owner: Site, netw
     assert "cannot log in to copy its files" in owner.run("restore", "--node=worker", "--plan", expect=16).out
     worker.run("cd /root/.ssh; mv removed_keys authorized_keys")
 
-    server.run("k3s kubectl apply --filename=-", SKIPPED_HOST_PATH)
-    server.run("k3s kubectl rollout status --namespace=shop --timeout=180s deployment/cache")
-    worker.run("mkdir -p /mnt/cache; echo kept >/mnt/cache/file")
+    start_cache(server, worker)
 
     kill_at(owner, "hold-pods", "--node=worker")
     add_order(worker, "'while stopped'")
