@@ -69,7 +69,6 @@ from drkit.cli.restore_options import (
 from drkit.common.config_location import config_candidates
 from drkit.common.config_option import resuming_with
 from drkit.common.errors import SourceFailed, UsageError
-from drkit.common.findings import Severity
 
 if TYPE_CHECKING:
     from drkit.steps.request import RestoreRequest
@@ -317,6 +316,7 @@ def teardown(
     The machines of a rebuild are never deleted while they are in production.
     """
     from drkit.cli.restore_output import reporting
+    from drkit.common.findings import Severity
     from drkit.restore.teardown import find_revertible_repair, revert_repair, tear_down
     from drkit.setup.adoption.adopt_cluster import protect_again
     from drkit.setup.adoption.switch_config import revert_config
