@@ -76,8 +76,10 @@ def test_dead_server_hands_over_what_it_can(
     api.project.recover_host(old["id"])
     assert provider.ensure_machine(desired, NODE) == new
 
+    client(api).servers.get_by_id(old["id"]).power_off().wait_until_finished()  # as the warning asks
     provider.destroy(RESTORE)
     assert find_server(api, NODE)["id"] == old["id"]
+    assert find_server(api, NODE)["private_net"][0]["ip"] == old_private
 
 
 def test_server_under_another_name_gets_the_traffic_and_the_next_fence(

@@ -73,7 +73,7 @@ def run_step(namespace: str, *, is_refused: bool = False) -> StepRunner:
         for kind, obj in zip((CONFIG_MAPS, DEPLOYMENTS), autoscaler_objects(OLD, namespace), strict=True):
             server.add(kind, obj)
         server.fail("configmaps/cluster-autoscaler-config", times=is_refused, status=422)
-        runner = StepRunner(make_plan(), api=connect(server.access))
+        runner = StepRunner(make_plan(mode="etcd"), api=connect(server.access))
         runner.share(NodeSetups, join_addresses=lambda: {"10.0.0.2": "10.0.0.3"}, replaced_tokens=lambda: {"a": "b"})
         runner.run(ReaddressAutoscaler())
     return runner

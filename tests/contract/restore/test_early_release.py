@@ -94,6 +94,7 @@ class Rebuild:
         patch.setattr(FakeStep, "work", defaultdict(lambda: lambda _: None))
         for step_class in WITHOUT_EFFECT:
             patch.setattr(step_class, "run", lambda *_: None)
+            patch.setattr(step_class, "stakes", ())
 
     def plan(self, *, server: str = "sql", further: Sequence[SourceEntry] = (), **options: Any) -> None:
         dump = {"entry": {"workload": f"shop/{server}", "preset": "mariadb"}, "claims": ["tables"]}
