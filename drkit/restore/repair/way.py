@@ -28,6 +28,9 @@ from drkit.restore.repair.node_steps import RestartMachines
 from drkit.restore.repair.plan import plan_repair
 from drkit.restore.workloads.node_data import backed_up_directories
 from drkit.sources.interfaces.source_discovery import discover_all
+from drkit.sources.inventory import storage as inventory_storage
+from drkit.sources.inventory.host_paths import find_host_data
+from drkit.sources.inventory.volumes import list_directories
 from drkit.sources.k3s.details import DatastoreDetails
 from drkit.sources.kinds import discover_kind
 from drkit.sources.objects.restore.backed_up_objects import read_objects
@@ -127,6 +130,8 @@ class RepairWay(Way):
         before_loss = request.replace(at=_end_of_complete_backups(backups, self._newest, repair.lost))
         newest_data = _choose(backups, request, _DATA_KINDS, with_removed=False)
         self._newest |= newest_data | _choose(backups, before_loss, ("topology", *_DATA_KINDS), with_removed=False)
+        mounted = _mounted_host_paths(api, repair.lost) if api else []
+        self._newest = _still_mounted(backups, request, mounted) | self._newest
         sources = backups.archives(self._newest.values())
 
         has_live_objects = repair.damage is not Damage.DATASTORE or repair.copies_datastore
@@ -135,7 +140,7 @@ class RepairWay(Way):
         # Of two places for one volume, the later one counts.
         directories = [*backed_up_directories(sources.values()), *pinned_directories(storage, repair.nodes)]
         if api and repair.lost:
-            directories += _live_host_paths(backups.config, repair.lost)
+            directories += [*mounted, *_live_host_paths(backups.config, repair.lost)]
         directories = list({directory.claim: directory for directory in directories}.values())
 
         data = find_lost_data(storage, sources.values(), repair.lost, directories)
@@ -227,3 +232,29 @@ def _live_host_paths(config: Config, lost: Sequence[ExaminedNode]) -> Iterator[D
     for source in sources:
         if isinstance(source, ClaimSource) and source.host and source.host.node in names:
             yield DataDirectory(node=source.host.node, claim=source.claim, path=source.host.path)
+
+
+def _mounted_host_paths(api: KubeApi, lost: Sequence[ExaminedNode]) -> list[DataDirectory]:
+    """Return each ``hostPath`` that the objects expect on a reinstalled node. Its disk no longer shows them."""
+    blank = {node.name for node in lost if node.access is NodeAccess.BLANK}
+    if not blank:
+        return []
+
+    storage = inventory_storage.read_storage(api)
+    host_data = find_host_data(storage, {})
+
+    return [
+        DataDirectory(node=node, claim=claim, path=path)
+        for claim, node, path in list_directories(storage, host_data)
+        if node in blank and claim not in storage.claims
+    ]
+
+
+def _still_mounted(
+    backups: Backups, request: RestoreRequest, mounted: Sequence[DataDirectory]
+) -> dict[str, SelectedSource]:
+    """Return the last backup of each directory. A later one may have found the empty disk, and taken it for removed."""
+    names = {f"volumes/{directory.claim}" for directory in mounted}
+    chosen = _choose(backups, request, ("volumes",), with_removed=True) if names else {}
+
+    return {name: choice for name, choice in chosen.items() if name in names}
