@@ -2,9 +2,12 @@
 
 from typing import Any
 
+from drkit.cluster.kube.client import connect
 from drkit.common.values import Ref
 from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
-from drkit.steps.repair import DataDirectory, ExaminedNode, LostData, NodeCondition
+from drkit.restore.repair.way import _mounted_host_paths
+from drkit.steps.repair import DataDirectory, ExaminedNode, LostData, NodeAccess, NodeCondition
+from tests.support.kube.api_server import memory_api, resource
 
 LOST = ExaminedNode(name="w1", hostname="w1", role="agent", condition=NodeCondition.LOST, address="")
 
@@ -47,3 +50,17 @@ def test_host_path_that_is_newer_than_the_backup_is_named() -> None:
     data = find_lost_data(StorageObjects(claims=[], volumes=[]), (), [LOST], [directory])
 
     assert data.without_backup == ("shop/hostpath_mnt_files",)
+
+
+def test_host_path_of_a_reinstalled_node_is_known_from_its_pod() -> None:
+    spec = {
+        "nodeName": "w1",
+        "containers": [{"name": "web", "volumeMounts": [{"name": "files", "mountPath": "/files"}]}],
+        "volumes": [{"name": "files", "hostPath": {"path": "/mnt/files"}}],
+    }
+
+    with memory_api() as server:
+        server.add(resource("pods", "Pod"), {"metadata": {"namespace": "shop", "name": "web"}, "spec": spec})
+        found = _mounted_host_paths(connect(server.access), [LOST.replace(access=NodeAccess.BLANK)])
+
+    assert found == [DataDirectory(node="w1", claim=Ref("shop", "hostpath_mnt_files"), path="/mnt/files")]
