@@ -3,11 +3,12 @@
 from typing import Any
 
 from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.resources import PODS
 from drkit.common.values import Ref
 from drkit.restore.repair.lost_data import StorageObjects, find_lost_data
 from drkit.restore.repair.way import _mounted_host_paths
 from drkit.steps.repair import DataDirectory, ExaminedNode, LostData, NodeAccess, NodeCondition
-from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.api_server import memory_api
 
 LOST = ExaminedNode(name="w1", hostname="w1", role="agent", condition=NodeCondition.LOST, address="")
 
@@ -60,7 +61,8 @@ def test_host_path_of_a_reinstalled_node_is_known_from_its_pod() -> None:
     }
 
     with memory_api() as server:
-        server.add(resource("pods", "Pod"), {"metadata": {"namespace": "shop", "name": "web"}, "spec": spec})
+        server.resources.append(PODS)
+        server.add(PODS, {"metadata": {"namespace": "shop", "name": "web"}, "spec": spec})
         found = _mounted_host_paths(connect(server.access), [LOST.replace(access=NodeAccess.BLANK)])
 
     assert found == [DataDirectory(node="w1", claim=Ref("shop", "hostpath_mnt_files"), path="/mnt/files")]
