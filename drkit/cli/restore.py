@@ -195,7 +195,7 @@ def restore(
             rebuild_target = _repair(site, request, confirm, plan=plan, as_json=as_json)
             if not rebuild_target:
                 return
-            request = request.replace(target=rebuild_target, nodes=())
+            request = request.replace(target=rebuild_target, nodes=(), replaces_repair=True)
         from drkit.cli.restore_output import adopt_if_due, preview_restore, run_restore, show_plan, show_report
 
         if plan:

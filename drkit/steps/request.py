@@ -110,6 +110,8 @@ class RestoreRequest(Value):
     """The nodes that a repair treats as lost, whether they still work or not."""
     without_replacement: bool = False
     """A repair orders no machines, and moves the data of the lost nodes to the others."""
+    replaces_repair: bool = False
+    """The user has asked for a repair, and drkit rebuilds the cluster because it has found no node left."""
     roll_back_datastore: bool = False
     """A repair restores the datastore of the only k3s server, although that is not damaged."""
     new_nodes: tuple[str, ...] = ()

@@ -233,7 +233,9 @@ class _Killer:
             self._progress = last_line
             self._progress_seen = now
 
-        return self._progress.startswith("waiting") and now > self._progress_seen + _PATIENCE_SECONDS
+        is_booting = "power on or reset" in self._progress  # the guide gives that three minutes
+        is_waiting = self._progress.startswith("waiting") and not is_booting
+        return is_waiting and now > self._progress_seen + _PATIENCE_SECONDS
 
 
 def _may_change_keys(words: Words) -> bool:

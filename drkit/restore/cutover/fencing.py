@@ -25,6 +25,7 @@ from drkit.cluster.kube import kubeconfig
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import hetzner_resources
+from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.process import DeadlineExceeded
@@ -101,13 +102,9 @@ class _OldVolumes(Stake):
         if all(status.off for status in statuses):
             return
 
-        responding = {endpoint.node for endpoint in probe_old_cluster(context, again=True).responding}
-        for member in inventory.merge_members(
-            context.config.cluster.servers, old_cluster.recorded_nodes(context.topology)
-        ):
+        for member in _find_responding_nodes(context):
             try:
-                if member.name in responding:
-                    self._save(call, inventory.connect_machine(context.config.cluster, member))
+                self._save(call, inventory.connect_machine(context.config.cluster, member))
             except (DrkitError, DeadlineExceeded) as error:
                 process.check_interrupt()
                 call.warn(f"the newer files of {member.name} remain only on its disk: {error}")
@@ -118,6 +115,40 @@ class _OldVolumes(Stake):
         known = list(node_data.backed_up_directories(call.context.sources.values()))
         volumes = node_data.open_node_volumes(call.context, node, known)
         save_sources.save_sources(call, f"the files of {node.name}", volumes, node=node.name)
+
+
+class _NodesTakenForLost(Stake):
+    """The old nodes, if a diagnosis has led to the rebuild. ``--old-is-dead`` covers none that lets drkit in."""
+
+    def check(self, context: RestoreContext) -> None:
+        if not (context.request.old_is_dead and context.request.replaces_repair):
+            return
+
+        from drkit.restore.rebuild.install_k3s import BLANK, read_k3s_state  # noqa: PLC0415 - slow to import
+
+        for member in _find_responding_nodes(context):
+            try:
+                state = read_k3s_state(inventory.connect_machine(context.config.cluster, member), member.role)
+            except (DrkitError, DeadlineExceeded) as error:
+                process.check_interrupt()
+                _log.info("taking %s for dead: %s", member.name, error)
+                continue
+
+            if state != BLANK:
+                raise OldClusterIsAlive(
+                    f"{member.name} is not dead: drkit can log in to it, and it may have newer data than the backup",
+                    "to keep that data, run `drkit restore` without options; to give it up, power the machine off",
+                )
+
+    def secure(self, call: StepCall) -> None:
+        self.check(call.context)
+
+
+def _find_responding_nodes(context: RestoreContext) -> list[NodeView]:
+    responding = {endpoint.node for endpoint in probe_old_cluster(context, again=True).responding}
+    members = inventory.merge_members(context.config.cluster.servers, old_cluster.recorded_nodes(context.topology))
+
+    return [member for member in members if member.name in responding]
 
 
 def power_off_old_machines(call: StepCall) -> Sequence[OldMachineStatus]:
@@ -135,7 +166,7 @@ class Fence(Step):
     instead_of_done = old_cluster.POWER_OFF_HINT
     title = "check that the old cluster is dead, or power it off"
     category = StepCategory.TRAFFIC
-    stakes: ClassVar[tuple[Stake, ...]] = (_OldVolumes(),)
+    stakes: ClassVar[tuple[Stake, ...]] = (_NodesTakenForLost(), _OldVolumes())
     always_run = True
 
     old_is_dead: bool = False

@@ -142,6 +142,20 @@ systemctl cat "$1.service" >/dev/null 2>&1 && echo "{_UNIT_FOUND}"
 
 _log = logging.getLogger(__name__)
 
+BLANK = "blank"
+"""The state of a machine that has no k3s."""
+_STATE_SECONDS = 30.0
+
+# $1: the unit of k3s. A machine without the node's password was reinstalled. k3s-uninstall.sh leaves only that file.
+_STATE_SCRIPT = """
+has_k3s() { systemctl cat "$1" >/dev/null 2>&1 || [ -e /etc/rancher/k3s ] || [ -e /var/lib/kubelet ]; }
+
+if [ -e /etc/rancher/node/password ] && has_k3s "$1"
+then systemctl show --property=ActiveState --value "$1"
+else echo blank
+fi
+"""
+
 
 class Installer(NamedTuple):
     """The input of ``FETCH_INSTALLER_SCRIPT``: either a URL as its first argument, or a script as its stdin."""
@@ -427,6 +441,12 @@ def remove_skip_files(node: Node, settings: k3s.K3sSettings, text: bytes) -> Non
 def enable_k3s(node: Node, role: Role) -> None:
     """Enable and start the k3s service without waiting for it, or raise ``RestoreFailed``."""
     enable_unit(node, UNITS[role])
+
+
+def read_k3s_state(node: Node, role: Role) -> str:
+    """Return ``BLANK``, or the state of the unit of k3s, such as ``inactive``."""
+    result = node.run(["sh", "-c", _STATE_SCRIPT, "sh", UNITS[role]], deadline=_STATE_SECONDS)
+    return result.stdout.decode(errors="replace").strip()
 
 
 def stop_k3s(node: Node, role: Role) -> None:

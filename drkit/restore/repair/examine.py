@@ -35,7 +35,7 @@ from drkit.common.waiting import poll
 from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig
 from drkit.restore.cutover.old_cluster import recorded_nodes
-from drkit.restore.rebuild.install_k3s import UNITS
+from drkit.restore.rebuild.install_k3s import BLANK, UNITS, read_k3s_state
 from drkit.steps.repair import Damage, ExaminedNode, NodeAccess, NodeCondition, Repair, spare_command
 from drkit.target.admin_api import ApiMachine, open_api_access
 from drkit.target.fenced_nodes import read_fenced_nodes
@@ -46,18 +46,7 @@ _log = logging.getLogger(__name__)
 
 BOOT_SECONDS = 180.0
 """How long a machine that was powered on may take until its node is ready."""
-_SSH_SECONDS = 30.0
 _EMBEDDED = {DatastoreType.EMBEDDED_ETCD, DatastoreType.SQLITE}
-
-# $1: the unit of k3s. A machine without the node's password was reinstalled. k3s-uninstall.sh leaves only that file.
-_STATE_SCRIPT = """
-has_k3s() { systemctl cat "$1" >/dev/null 2>&1 || [ -e /etc/rancher/k3s ] || [ -e /var/lib/kubelet ]; }
-
-if [ -e /etc/rancher/node/password ] && has_k3s "$1"
-then systemctl show --property=ActiveState --value "$1"
-else echo blank
-fi
-"""
 
 
 class ClusterIsLost(PreflightFailed):
@@ -162,13 +151,12 @@ def look_at(cluster: ClusterConfig, node: ExaminedNode) -> ExaminedNode:
 
     try:
         with connect_examined(cluster, node) as connection:
-            result = connection.run(["sh", "-c", _STATE_SCRIPT, "sh", UNITS[node.role]], deadline=_SSH_SECONDS)
+            state = read_k3s_state(connection, node.role)
     except (NodeUnreachable, process.DeadlineExceeded) as error:
         _log.info("cannot log in to %s: %s", node.name, error)
         return node.replace(condition=NodeCondition.RUNNING, access=NodeAccess.REFUSED) if is_probed else silent
 
-    state = result.stdout.decode(errors="replace").strip()
-    if state == "blank":
+    if state == BLANK:
         return silent.replace(access=NodeAccess.BLANK)
 
     condition = NodeCondition.STOPPED if state == "inactive" else NodeCondition.RUNNING

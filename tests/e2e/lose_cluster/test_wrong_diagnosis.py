@@ -116,6 +116,9 @@ def test_living_worker_hands_on_what_it_gets_during_its_repair(owner: Site, netw
     assert "is still a node" in owner.run("restore", "--node=worker", "--plan", expect=16).err
     configure(owner, spares=[spare])
 
+    all_lost = ("--node=server", "--node=worker", "--old-is-dead", "--confirm=k3s")
+    assert "is not dead: drkit can log in" in owner.run("restore", *all_lost, expect=16).err
+
     worker.run("cd /root/.ssh; mv authorized_keys removed_keys")
     assert "cannot log in to copy its files" in owner.run("restore", "--node=worker", "--plan", expect=16).out
     worker.run("cd /root/.ssh; mv removed_keys authorized_keys")
