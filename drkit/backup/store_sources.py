@@ -180,13 +180,14 @@ class VaultWriter:
     def _back_up_with_retries(self, source: Source, back_up: Callable[[Task], None]) -> None:
         """Store a large source, keep a small one for later, or record the failure."""
         label = self._label(source)
+        plain_label = plain_name(source.name) + label.removeprefix(source.name)
         started = self._clock.now()
 
         def note(message: str) -> None:
             self._reporter.note(f"{label}: {message}")
 
         try:
-            with self.phase.step(label, f"back up {label}") as task:
+            with self.phase.step(label, f"back up {plain_label}") as task:
                 retry(partial(back_up, task), partial(self._backoff_for, source), report=note)
         except _SOURCE_ERRORS as error:
             self._give_up_source(source, error, started)

@@ -41,7 +41,7 @@ from drkit.common.values import Timestamp, Value
 from drkit.config.copy_section import CopyConfig
 from drkit.config.sections import WAL
 from drkit.sources.interfaces.continuous_archive import ArchivedPart
-from drkit.sources.kinds import continuous_archives, expected_sources_if_any, linked_kind_of
+from drkit.sources.kinds import continuous_archives, expected_sources_if_any, linked_kind_of, plain_name
 from drkit.vault.copies.index import PASSPHRASE_FILE, CopiedArchive, CopyIndex, Pieces, RepositoryFiles
 from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.copies.upload import CopyUpload, abandon_upload, damaged_indexes, interrupted_subjects
@@ -492,7 +492,7 @@ class _PointContents:
         vault = self._site.vaults[entry.vault]
         name = f"{self._point.id}/{entry.vault}/{archive_names.slug(source)}"
 
-        with self._phase.step(f"copying {source} to {self._copy_name}", f"copy {source}") as task:
+        with self._phase.step(f"copying {source} to {self._copy_name}", f"copy {plain_name(source)}") as task:
             # The vault has only a small record of a linked source, so the progress comes from its repository.
             progress = None if entry.linked else task
             with closing(checked_blocks(vault, entry, progress)) as blocks:

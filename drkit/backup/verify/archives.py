@@ -60,7 +60,7 @@ from drkit.sources.interfaces.finding_log import FindingLog
 from drkit.sources.interfaces.linked_source import LinkedKind
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.interfaces.trial_restore import is_unrestored, not_restored, try_restore
-from drkit.sources.kinds import kind_of
+from drkit.sources.kinds import kind_of, plain_name
 from drkit.vault.base import store_record, unconfigured_vault_error
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.archive_reader import stream_archive
@@ -490,7 +490,7 @@ class VerifyRun:
 
         with (
             self._track_read(point, entry, label) as findings,
-            phase.step(f"{verb} {label}", f"test {entry.name}") as task,
+            phase.step(f"{verb} {label}", f"test {plain_name(entry.name)}") as task,
         ):
             call = VerifyCall(
                 entry=entry,

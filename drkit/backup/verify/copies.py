@@ -22,7 +22,7 @@ from drkit.common.text_format import join_truncated
 from drkit.sources.interfaces.finding_log import FindingLog
 from drkit.sources.interfaces.source_kind import VerifyCall
 from drkit.sources.interfaces.trial_restore import DAMAGE
-from drkit.sources.kinds import continuous_archives, kind_of
+from drkit.sources.kinds import continuous_archives, kind_of, plain_name
 from drkit.vault.copies.bucket import ObjectVersion
 from drkit.vault.copies.copied_vault import report_to
 from drkit.vault.copies.index import CopyIndex, Piece
@@ -178,7 +178,7 @@ class CopyVerification:
         descriptor = decode_descriptor(text, self.site.verifier, point.summary.sha256)
 
         entry = next(entry for entry in point.usable(descriptor.sources) if entry.name == choice.source.name)
-        with phase.step(f"restoring {subject}", f"test {entry.name}") as task:
+        with phase.step(f"restoring {subject}", f"test {plain_name(entry.name)}") as task:
             call = VerifyCall(
                 entry=entry,
                 descriptor=descriptor,
