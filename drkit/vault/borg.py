@@ -507,15 +507,6 @@ class BorgVault:
                 self._write(borg_command.delete(self.repository, remaining))
 
     def compact(self) -> int | None:
-        freed = self._compact_once()
-        if freed is not None:
-            return freed
-
-        # Borg stops reading the storage's log when the last answer arrives, which can overtake the message about the
-        # freed space. So the access counts as append-only only if the message is missing twice.
-        return self._compact_once()
-
-    def _compact_once(self) -> int | None:
         is_linked = self.paths.id_file is None
         with borg_locks.compacting(self.parent_url) if is_linked else nullcontext():
             result = self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)

@@ -20,6 +20,7 @@ import fcntl
 import gc
 import os
 import re
+import shlex
 import shutil
 import sys
 import tempfile
@@ -96,8 +97,21 @@ def main() -> None:
     if COMMENT_FD_VARIABLE in os.environ:
         _read_comment_when_saving(archive.Archive, int(os.environ[COMMENT_FD_VARIABLE]))
 
+    if sys.argv[1] == "compact":
+        os.environ["BORG_RSH"] = _copy_freed_message(os.environ["BORG_RSH"])
+
     install_checks(command=sys.argv[1])
     archiver.main()
+
+
+def _copy_freed_message(ssh_command: str) -> str:
+    """Return an SSH command that also writes the storage's message about the freed space to this process's log.
+
+    Borg stops reading the storage's log when the last answer arrives, and that can overtake the message.
+    """
+    script = f'{{ "$@" 2>&1 >&3 | tee /dev/stderr | grep "compaction freed" >/proc/{os.getpid()}/fd/2; }} 3>&1'
+
+    return f"sh -c {shlex.quote(script)} ssh {ssh_command}"
 
 
 def install_checks(command: str) -> None:

@@ -55,6 +55,17 @@ def box(site: VolumeSite, tmp_path: Path) -> Iterator[LoopbackStorageBox]:
             subprocess.run(["umount", "--lazy", account.storage], check=True)
 
 
+@pytest.fixture
+def late_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hold back the log of each SSH session until its end. On a busy machine, Borg's last answer can overtake it."""
+    program = tmp_path / "bin/ssh"
+    program.parent.mkdir()
+    program.write_text(f'#!/bin/sh\n{{ {shutil.which("ssh")} "$@" 2>&1 >&3 | tac | tac >&2; }} 3>&1\n')
+    program.chmod(0o755)
+
+    monkeypatch.setenv("PATH", str(program.parent), prepend=os.pathsep)
+
+
 def back_up(site: VolumeSite, box: LoopbackStorageBox, *, days_ago: int) -> bytes:
     content = os.urandom(FILE_BYTES)
     (site.root / "file").write_bytes(content)
@@ -75,6 +86,7 @@ def stored_bytes(box: LoopbackStorageBox, name: str) -> int:
     return sum(file.stat().st_size for file in (box.storage / "k3s" / name).rglob("*") if file.is_file())
 
 
+@pytest.mark.usefixtures("late_log")
 def test_full_storage_box_is_pruned(site: VolumeSite, box: LoopbackStorageBox) -> None:
     back_up(site, box, days_ago=2)
     assert "nothing to free" in run_prune(site).summary
@@ -88,7 +100,7 @@ def test_full_storage_box_is_pruned(site: VolumeSite, box: LoopbackStorageBox) -
 
     freed = before - stored_bytes(box, "cluster-volumes")
     assert freed == pytest.approx(FILE_BYTES, rel=0.02)
-    assert not report.vaults["cluster"].is_append_only
+    assert "1 kept, 5.0 MB freed" in report.summary
     assert stored_bytes(box, "cluster-reserve") > RESERVE_BYTES
     assert (site.extract() / "file").read_bytes() == content
 
@@ -98,16 +110,6 @@ def test_full_storage_box_is_pruned(site: VolumeSite, box: LoopbackStorageBox) -
 
     status = assess_status(gather_facts(site.site, SystemClock(), PlainReporter()))
     assert f"! the storage of vault cluster is nearly full: {storage.after}" in "".join(render_status_text(status))
-
-
-def test_freed_space_is_reported(site: VolumeSite) -> None:
-    """The vault is a directory. Over SSH, Borg sometimes loses its message with this figure."""
-    site.configure({"keep": only_periods(daily=1, weekly=0).model_dump()})
-    for days_ago in (2, 1):
-        (site.root / "file").write_bytes(os.urandom(FILE_BYTES))
-        site.back_up(ManualClock(datetime.now(UTC) - timedelta(days=days_ago)))
-
-    assert "1 kept, 5.0 MB freed" in run_prune(site).summary
 
 
 def test_repository_without_a_point_is_deleted_and_can_come_back(site: VolumeSite) -> None:
