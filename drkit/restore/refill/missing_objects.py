@@ -25,11 +25,11 @@ from drkit.cluster.workloads.account_permissions import DRAINS_NODES, PROVIDES_S
 from drkit.cluster.workloads.cluster_pods import SERVER_KINDS, backend_services
 from drkit.restore.refill.inventory import ObjectInventory, owners_of, release_of
 from drkit.sources.objects.restore.cluster_managed import is_release_record
+from drkit.sources.objects.restore.replaced_classes import NO_PROVISIONER
 from drkit.sources.objects.restore.selection import ObjectSelector, config_selectors
 from drkit.steps.plan_contents import PendingData
 
 _CLAIM: Final = "PersistentVolumeClaim"
-_STATIC_PROVISIONER: Final = "kubernetes.io/no-provisioner"
 
 
 class MissingObjects:
@@ -95,7 +95,7 @@ class MissingObjects:
         obj = self._missing[key]
         if key.group == "storage.k8s.io":
             provisioners = {fields.text(other, "provisioner") for other in self._new.of_kind(key.group, "StorageClass")}
-            return obj.get("provisioner") not in {*provisioners, _STATIC_PROVISIONER}
+            return obj.get("provisioner") not in {*provisioners, NO_PROVISIONER}
 
         release = release_of(obj)
         namespace = key.name if key.kind == "Namespace" else key.namespace

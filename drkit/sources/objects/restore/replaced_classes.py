@@ -24,7 +24,7 @@ DEFINITION_FIELDS = (
 )
 """The fields that belong to a driver. A replaced class keeps its ``reclaimPolicy``."""
 LOCAL_PATH = "rancher.io/local-path"
-_NO_PROVISIONER = "kubernetes.io/no-provisioner"
+NO_PROVISIONER = "kubernetes.io/no-provisioner"
 _DIRECTORY_DRIVERS = ("local-path", "longhorn", "hostpath", "openebs.io/local")
 """Of the drivers that store on the nodes, these need only a directory."""
 
@@ -78,7 +78,7 @@ def required_pool(topology: ClusterTopology, driver: str) -> str:
 
 def _candidates(topology: ClusterTopology, target: Target, *, excluded: Collection[str]) -> list[str]:
     """Return the classes of which nothing says that they cannot provision volumes on the target."""
-    unusable = {_NO_PROVISIONER} if target.provider == HETZNER else {_NO_PROVISIONER, HETZNER_DRIVER}
+    unusable = {NO_PROVISIONER} if target.provider == HETZNER else {NO_PROVISIONER, HETZNER_DRIVER}
 
     names = []
     for name, definition in sorted(topology.get("storage_classes", {}).items()):

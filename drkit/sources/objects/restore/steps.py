@@ -53,6 +53,7 @@ from drkit.sources.objects.restore.running_cluster import (
 )
 from drkit.sources.objects.restore.selection import ObjectEntry, SpooledObjects
 from drkit.sources.objects.restore.service_balancers import link_balancers
+from drkit.sources.objects.restore.static_claims import require_volumes_for_claims
 from drkit.sources.objects.restore.verification import find_missing, verify_objects
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PendingData, PlannedChange
@@ -165,6 +166,10 @@ class ApplySelectedObjects(_ApplyStep):
 
     objects: str
     """The selectors for the title, such as ``shop/Deployment/web, blog``."""
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        require_volumes_for_claims(context)
 
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:
         require_no_held_claims(context, context.plan.namespaces)  # pods are restarted, replaced or deleted
