@@ -393,7 +393,7 @@ def test_init_undo_and_a_killed_undo(
     kill_undo(cluster, pod, verification if image == "postgres" else "sources.commands.dump_step._judge_load")
     until(lambda: not list(pod.scratch.glob("drkit.*")))
     assert (read(), can_client_start(cluster)) == ("oops", False)
-    kill_undo(cluster, pod, "restore.undo.gate_steps.ReleaseDataUsers.run")
+    kill_undo(cluster, pod, "restore.workloads.gate_steps.ReleaseDataUsers.run")
     output = drkit(*UNDO).output
     assert read() == "good"
     until(lambda: can_client_start(cluster))
