@@ -32,6 +32,11 @@ pytestmark = pytest.mark.slow
 FILE_BYTES = 5_000_000
 RESERVE_BYTES = 32 * 1024**2
 
+LATE_SSH = """#!/bin/sh
+case "$*" in *" -M "*) exec {ssh} "$@" ;; esac # the shared connection must end with this process
+{{ {ssh} "$@" 2>&1 >&3 | tac | tac >&2; }} 3>&1
+"""
+
 
 @pytest.fixture
 def box(site: VolumeSite, tmp_path: Path) -> Iterator[LoopbackStorageBox]:
@@ -60,7 +65,7 @@ def late_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Hold back the log of each SSH session until its end. On a busy machine, Borg's last answer can overtake it."""
     program = tmp_path / "bin/ssh"
     program.parent.mkdir()
-    program.write_text(f'#!/bin/sh\n{{ {shutil.which("ssh")} "$@" 2>&1 >&3 | tac | tac >&2; }} 3>&1\n')
+    program.write_text(LATE_SSH.format(ssh=shutil.which("ssh")))
     program.chmod(0o755)
 
     monkeypatch.setenv("PATH", str(program.parent), prepend=os.pathsep)
