@@ -8,7 +8,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-database lab console test test-ci test-all test-release test-real lint format bench lock clean chart push-image
+.PHONY: help setup demo demo-database lab console test test-slow test-all test-release test-real durations lint format bench lock clean chart push-image
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -57,29 +57,41 @@ test: setup ## lint, run the quick tests, and lose and restore a cluster if Dock
 		$(MAKE) stages-labs-and-quick STAGES=quick CHECKS=lint DOCKER_OPTION=--no-docker; \
 	fi
 
-# The one lab of the quick stage is left out: the slow ones lose and restore a cluster twice.
-test-ci: setup ## lint, and run the quick and the slow tests
+test-slow: setup ## build the documentation, and run the slow tests; CI runs this after `make test`
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) stages-labs-and-quick stages-processes stages-alone STAGES=slow CHECKS='lint docs'
+	@$(MAKE) --jobs=2 stages-labs stages-docs STAGES=slow
+	@$(MAKE) stages-processes stages-alone STAGES=slow
 
 # By default, a run is named after the contents of the checkout, so that a change starts a new one.
 RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
 
-test-all: setup ## run every test of the product; continues after an interruption, and with RUN=NAME also after a change
+RESUMABLE = PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN)-$@ $(PYTEST_ARGS)'
+LAST_RUN := build/passed/last
+
+test-all: setup ## run all but the release tests, in two hours; continues after an interruption, and with RUN=NAME also after a change
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) --keep-going stages-labs-and-quick stages-processes stages-alone \
-		STAGES='quick slow hours' CHECKS='lint docs' PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
-	@$(PYTHON_ENV)/python -m tests.support.durations build/passed/$(RUN)
-	@rm build/passed/$(RUN)
+	@$(MAKE) --keep-going stages-labs-and-quick stages-processes stages-alone STAGES='quick slow hours' CHECKS='lint docs' $(RESUMABLE)
+	@mv build/passed/$(RUN)-$@ $(LAST_RUN)
 
-test-release: setup ## run the matrices of systems and versions, the full year, and the lab's own tests
+test-release: setup ## test the finished parts, and other clusters, systems and versions, in two hours; continues like test-all
+	@tools/prometheus
 	@tools/engine
-	@$(MAKE) --keep-going stages-labs stages-processes stages-alone STAGES=release PYTEST_ARGS='--no-skips $(PYTEST_ARGS)'
+	@$(MAKE) --keep-going stages-labs stages-processes stages-alone STAGES=release $(RESUMABLE)
 	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
+	@mv build/passed/$(RUN)-$@ $(LAST_RUN)
 
-.PHONY: stages-labs-and-quick stages-labs stages-quick stages-processes stages-alone
+durations: setup ## record the times of the last test-all or test-release for the budget; FILES="tests/…" runs and records these
+ifdef FILES
+	@rm -f build/passed/files
+	@tools/tmp-in-memory $(PYTEST) --no-skips --passed=build/passed/files $(FILES)
+	@$(PYTHON_ENV)/python -m tests.support.durations build/passed/files
+else
+	@$(PYTHON_ENV)/python -m tests.support.durations --whole-stages $(LAST_RUN)
+endif
+
+.PHONY: stages-labs-and-quick stages-labs stages-quick stages-docs stages-processes stages-alone
 
 # A lab mostly waits. But only the quick tests fit beside it: slower ones would starve, and run into their time limits.
 stages-labs-and-quick:
@@ -92,6 +104,9 @@ stages-labs:
 stages-quick:
 	@tools/in-background $(MAKE) $(CHECKS)
 	@tools/in-background $(MAKE) stages-processes STAGES=quick WORKERS=1
+
+stages-docs:
+	@tools/in-background $(MAKE) docs
 
 # More processes than cores, because many tests wait for servers.
 WORKERS = 3
@@ -117,9 +132,9 @@ replay: setup ## play a story of `make fuzz` again (STORY=FILE)
 	@$(PLAY) replay $(STORY)
 
 .PHONY: coverage
-OF ?= test-ci
+OF ?= test test-slow
 
-coverage: setup ## measure the branch coverage of CI's tests (OF=test for fewer); the report is in build/coverage
+coverage: setup ## measure the branch coverage of CI's tests (OF=test-all for more); the report is in build/coverage
 	@$(PYTHON_ENV)/python -m tools.branch_coverage $(MAKE) --keep-going $(OF)
 
 DRKIT_LAB_REAL ?= 1
@@ -128,7 +143,8 @@ test-real: setup ## restore and drill on the released k3s, CloudNativePG and Tra
 	@tools/engine
 	@DRKIT_LAB_REAL=$(DRKIT_LAB_REAL) $(PYTEST) -m real --no-skips --junit-xml=build/$@.xml
 
-lint: setup ## check style, formatting, layers, shell scripts and types
+lint: setup ## check style, formatting, layers, shell scripts, types, and the time that the tests may take
+	@$(PYTHON_ENV)/python -m tests.support.budget
 	@$(PYTHON_ENV)/ruff check .
 	@$(PYTHON_ENV)/ruff format --check .
 	@$(PYTHON_ENV)/lint-imports --no-cache --no-logo

@@ -10,7 +10,7 @@ import re
 import shutil
 import signal
 import tempfile
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -65,18 +65,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     The shared lab runs until the end, so it comes after the tests with their own labs.
     """
-    seconds = Counter[str]()
-    for (file, _stage), duration in read_durations().items():
-        seconds[file] += duration
+    seconds: defaultdict[str, float] = defaultdict(float)
+    for part, duration in read_durations().items():
+        seconds[part.file] += duration
 
-    def start_order(item: pytest.Item) -> tuple[bool, bool, int]:
+    def start_order(item: pytest.Item) -> tuple[bool, bool, float]:
         # A contract suite requests the fixture at run time, for its parameter "lab".
         uses_shared_lab = "lab" in getattr(item, "fixturenames", ()) or "[lab" in item.name
         if uses_shared_lab:
             return True, False, 0
 
         file, _, _ = item.nodeid.partition("::")
-        return False, file in seconds, -seconds[file]
+        return False, file in seconds, -seconds.get(file, 0)
 
     items.sort(key=start_order)
 

@@ -1,5 +1,5 @@
 # Start this before a release.
-name: Other systems and versions, the full year, and the lab
+name: Release tests
 on:
   workflow_dispatch:
 permissions:
@@ -7,7 +7,7 @@ permissions:
 jobs:
   test-release:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:

@@ -21,7 +21,18 @@ _NOT_APPLICABLE = "not applicable: "
 
 
 def stage_of(item: pytest.Item) -> str:
-    return next((marker.name for marker in item.iter_markers() if marker.name in STAGES), "quick")
+    for node in item.iter_parents():
+        stages = [marker.name for marker in node.own_markers if marker.name in STAGES]
+        if stages:
+            return max(stages, key=STAGES.index)  # a variant's marker stands beside that of its function
+
+    return "quick"
+
+
+def lane_of(item: pytest.Item) -> str:
+    is_serial = item.get_closest_marker("docker") or item.get_closest_marker("alone")
+
+    return "serial" if is_serial else "parallel"
 
 
 def variants(values: Iterable[Any], *, main: Collection[Any], others: str = "hours") -> list[Any]:
@@ -97,7 +108,7 @@ class NoSkips:
 
 
 class PassedTests:
-    """A file with one line for each test that has passed, including its teardown: its id, its stage and its seconds."""
+    """A file with one line for each test that has passed, including its teardown: its id, stage, lane and seconds."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -124,7 +135,7 @@ class PassedTests:
             self._not_passed.add(report.nodeid)
         if report.when == "teardown" and report.nodeid not in self._not_passed:
             with self._path.open("a", encoding="utf-8") as file:
-                file.write(f"{report.nodeid}\t{stage_of(item)}\t{self._seconds[report.nodeid]:.3f}\n")
+                file.write(f"{report.nodeid}\t{stage_of(item)}\t{lane_of(item)}\t{self._seconds[report.nodeid]:.3f}\n")
         return report
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:

@@ -37,6 +37,15 @@ class TestLong:
     assert run_pytest(tmp_path, source, f"--stage={stage}") == (0, [expected])
 
 
+def test_variant_can_run_later_than_its_function(tmp_path: Path) -> None:
+    source = """
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", stages.variants(["etcd", "manifests"], main=["etcd"]))
+def test_story(mode): assert mode == "manifests"
+"""
+    assert run_pytest(tmp_path, source, "--stage=hours") == (0, ["story"])
+
+
 @pytest.mark.parametrize(
     ("source", "status"),
     [
