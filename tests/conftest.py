@@ -322,13 +322,6 @@ def workload(lab_user: LabUser, lab: dict[str, object]) -> dict[str, object]:
 
 
 @pytest.fixture
-def k3s_stand_in(lab: dict[str, Any]) -> None:
-    """Limit a test to a shared lab that runs the stand-in for k3s."""
-    if lab["k3s"]["kind"] != "stand-in":
-        not_applicable("the lab runs the real k3s")
-
-
-@pytest.fixture
 def operator_stand_in(workload: dict[str, Any]) -> None:
     """Limit a test to a shared lab that runs the stand-in for CloudNativePG."""
     if get_object(workload, "deployment", STAND_IN_DEPLOYMENT, "cnpg-system") is None:

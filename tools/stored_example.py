@@ -43,8 +43,8 @@ from tests.support.stored_examples.contents import (
     Facts,
     StoredObject,
 )
-from tests.support.year.clock import run_with_own_clock
-from tests.support.year.cluster import DATA, DATABASE, PROGRAMS, RESTORED_DATABASE, Cluster
+from tests.support.unattended.clock import run_with_own_clock
+from tests.support.unattended.cluster import DATA, DATABASE, PROGRAMS, RESTORED_DATABASE, Cluster
 
 _ARCHIVE = DIRECTORY / f"{__version__}.tar.gz"
 _CLUSTER_ARCHIVE = CLUSTERS / _ARCHIVE.name

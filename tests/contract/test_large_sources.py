@@ -20,6 +20,7 @@ from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
 from drkit.vault.site import open_site
 from drkit_lab.postgres import LabPostgres
+from tests.support.draws import draw
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, NAMESPACES
 from tests.support.kube.command_pod import PODS
@@ -65,17 +66,16 @@ def digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-def cases() -> Iterator[object]:
-    for kind in KINDS:
-        if kind not in WITHOUT_BULK:
-            yield pytest.param(kind, beyond_buffers, marks=pytest.mark.hours)
-
-    for kind in ("datastore", "command"):  # one from a node, and one from a pod
-        yield pytest.param(kind, beyond_output_limits, marks=pytest.mark.hours)
+_BULK_KINDS = [kind for kind in KINDS if kind not in WITHOUT_BULK]
+_CASES = [
+    *((kind, beyond_buffers) for kind in draw(_BULK_KINDS)),
+    *((kind, beyond_output_limits) for kind in draw(["datastore", "command"], 1)),  # from a node, or from a pod
+]
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1800)  # manifests are compressed and parsed in each of many passes
-@pytest.mark.parametrize(("kind", "size"), list(cases()))
+@pytest.mark.parametrize(("kind", "size"), _CASES)
 def test_large_source_comes_back(world: EveryKind, kind: str, size: Callable[[], int]) -> None:
     example = world.examples[kind]
     content = content_of(world, kind)

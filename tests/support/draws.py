@@ -21,7 +21,9 @@ _Value = TypeVar("_Value")
 @functools.cache
 def read_commit() -> str:
     """Return the checkout's commit, or an empty string outside a Git repository."""
-    return subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+    return subprocess.run(
+        ["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False
+    ).stdout.strip()
 
 
 def draw(values: Iterable[_Value], count: int = 2) -> list[_Value]:

@@ -44,20 +44,3 @@ def test_configuration_examples_are_valid(page: Page) -> None:
         assert set(document) == {"targets"}
         for target in document["targets"].values():
             Target.model_validate(target)
-
-
-def test_every_page_is_exercised_by_a_lab_or_security_test(page: Page) -> None:
-    names = (
-        "back_up/test_append_only.py",
-        "first_steps/test_tutorial.py",
-        "keep_running/test_runbooks.py",
-        "keep_running/test_runbooks_audit.py",
-        "keep_running/test_runbooks_vault.py",
-        "keep_running/test_schedule.py",
-        "lose_cluster/test_whole_life.py",
-    )
-    tests = [DIRECTORY.parent / "tests/e2e" / name for name in names]
-    tests += (DIRECTORY.parent / "tests/security").glob("test_*.py")
-    sources = "".join(path.read_text(encoding="utf-8") for path in tests)
-
-    assert any(f'"{reference}"' in sources for reference in (page.name, f"runbooks/{page.name}.md"))

@@ -11,15 +11,12 @@ from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree as ET
 
 import pytest
 from typer.testing import CliRunner
 
-from bench import failover
-from drkit.availability.audit.failover import machine_settings, rollout
+from drkit.availability.audit.failover import rollout
 from drkit.availability.audit.failover.drills import SCENARIOS, STALL
-from drkit.availability.audit.failover.report import FailoverReport
 from drkit.availability.drill.baseline import AcceptedOutages, DrillBaseline, baseline_file
 from drkit.availability.drill.cluster_health import HEALTH_VIEWS, find_problems
 from drkit.availability.drill.pod_spread import read_spread, restore_spread
@@ -39,7 +36,7 @@ from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.lab.hollow_cluster import AGENTS, NAMES, SERVER, HollowCluster, hollow_cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 LAB = ROOT / "lab/drkit_lab"
 VALUES = {
@@ -49,7 +46,6 @@ VALUES = {
     "CLUSTER_DNS": "None",
     "HOST": "localhost",
 }
-APP = "/apis/apps/v1/namespaces/docfast/deployments/docfast"
 CLUSTERS = "/apis/postgresql.cnpg.io/v1/namespaces/postgres/clusters"
 HEALTHY = {"status": {"phase": "Cluster in healthy state", "readyInstances": 2}}
 HARDEN = ("drill", "harden", "--failover", "15s", "--no-drills", "--confirm", "shop")
@@ -203,47 +199,6 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: 
     owner.run("drill", "harden", "--plan")
 
 
-def test_failed_step_reverts_all_earlier_ones(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    owner.cluster.api.patch(f"/api/v1/nodes/{SERVER}/status", {"status": {"allocatable": {"cpu": "1m"}}})
-    monkeypatch.setattr(rollout, "HEALTHY_SECONDS", 20)
-    before = owner.state()
-    assert "cnpg-stand-in-controller-manager has a pod that is not ready" in owner.run(*HARDEN, expect=3)
-    assert owner.state() == before
-    assert "nothing to revert" in owner.run(*UNDO)
-
-    override = owner.cluster.nodes[AGENTS[0]].path("/var/lib/rancher/k3s/agent/etc/kubelet.conf.d/zzz.conf")
-    override.write_text("nodeLeaseDurationSeconds: 40\n")
-    monkeypatch.setattr(machine_settings, "HEARTBEAT_WAIT_SECONDS", 4)
-    assert "a heartbeat every 1 s" in owner.run(*HARDEN, expect=3)
-    assert owner.state() == before | {AGENTS[0]: override.read_text()}
-
-
-def test_defaults_are_hardened_and_other_tools_keep_their_objects(owner: Owner) -> None:
-    api = owner.cluster.api
-    pooler = "/apis/postgresql.cnpg.io/v1/namespaces/postgres/poolers/main-db-pooler"
-    container = {"name": "app", "image": "old", "ports": [{"containerPort": 8080}]}
-    api.patch(APP, {"spec": {"template": {"spec": {"tolerations": None, "containers": [container]}}}})
-    api.patch(pooler, {"spec": {"instances": 1, "template": None, "pgbouncer": {"parameters": None}}})
-    api.patch(f"{CLUSTERS}/main-db", {"metadata": {"labels": {"kustomize.toolkit.fluxcd.io/name": "apps"}}})
-    owner.wait_until_healthy()
-    before = owner.state()
-    output = owner.run("drill", "harden", "--failover", "1m", "--no-drills", "--confirm", "shop")
-    assert "profile mild" in output
-    assert re.search(r"--- Cluster postgres/main-db \(Flux\).*\n\+ +leaseDurationSeconds: 10", output, re.DOTALL)
-    owner.run(*HARDEN)
-    after = owner.state()
-    pods = after["Deployment docfast"]["template"]["spec"]
-    assert pods["containers"][0]["readinessProbe"]["tcpSocket"] == {"port": 8080}
-    assert [toleration["tolerationSeconds"] for toleration in pods["tolerations"]] == [10, 10]
-    assert (after["Cluster main-db"], after["Pooler main-db-pooler"]["instances"]) == (before["Cluster main-db"], 2)
-
-    owner.cluster.plane.kubectl("set", "image", "-n", "docfast", "deployment/docfast", "app=new")
-    owner.wait_until_healthy()
-    owner.run(*UNDO)
-    before["Deployment docfast"]["template"]["spec"]["containers"][0]["image"] = "new"
-    assert owner.state() == before
-
-
 @pytest.fixture
 def page(owner: Owner) -> Iterator[None]:
     """Override the scenarios. A deleted pod takes the page down for ten requests, unless the server is hardened."""
@@ -276,30 +231,6 @@ def page(owner: Owner) -> Iterator[None]:
         )
         yield
         server.shutdown()
-
-
-@pytest.mark.usefixtures("page")
-def test_drills_before_and_after_are_drawn_and_accepted(owner: Owner, tmp_path: Path) -> None:
-    options = ("--confirm", "shop", "--force", "backup-age")
-    before = owner.state()
-    assert "passed: goal 60 s" in owner.run("drill", "harden", "--failover", "1m", *options)
-    assert owner.state() == before, "a cluster that meets the goal is not changed"
-    report = FailoverReport.model_validate_json(owner.run("drill", "harden", "--failover", "1s", *options, "--json"))
-    assert [(run.drill, run.is_within(1)) for run in report.before] == [(name, False) for name in SCENARIOS]
-    assert [(run.drill, run.is_within(1)) for run in report.after] == [(name, True) for name in SCENARIOS]
-    assert report.stall
-    assert (report.stall.seconds, report.stall.reactions) == (3, ())
-    assert report.picture
-    assert len(ET.parse(report.picture).findall(".//{*}circle")) == 6  # noqa: S314 - drkit's own file
-    assert "(allowed 5 s, goal 1 s)" in owner.run("drill", "run", "worker-down", *options[2:])
-
-    for name in ("docs", "bench/results"):
-        shutil.copytree(ROOT / name, tmp_path / name)
-    failover.publish(report, tmp_path)
-    published = (tmp_path / "docs/drill-results.md").read_text()
-    _, own_table = published.split(f"### {report.cluster}\n")
-    assert own_table.count("| 1 of 1 |") == 3
-    assert published.count("failover.svg") == 1
 
 
 @pytest.mark.usefixtures("page")

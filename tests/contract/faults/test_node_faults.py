@@ -17,7 +17,7 @@ from tests.contract.node_fault_suite import NodeFaultSuite, injection
 from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK, Machine
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours]
+pytestmark = [pytest.mark.docker, pytest.mark.release]
 
 
 class TestIsolate(NodeFaultSuite):

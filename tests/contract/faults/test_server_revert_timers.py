@@ -29,7 +29,7 @@ from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.lab.machine import NAME, Machine
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours]
+pytestmark = [pytest.mark.docker, pytest.mark.release]
 
 
 class TestCordon(NodeFaultSuite):

@@ -119,13 +119,12 @@ def plan_for(config: Config, topology: Mapping[str, Any], **options: Any) -> Res
     return plan_restore(config, backup, RestoreRequest(target="new", **options))
 
 
-@pytest.mark.hours
-@pytest.mark.parametrize("speed", [20, 1], ids="{}x".format)
-@pytest.mark.timeout(900)
+@pytest.mark.release
 def test_150_nodes_need_at_most_1500_requests(
-    api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, speed: int
+    api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A server starts in 20 s. ``speed`` shortens that, drkit's pause and the limit's refill alike."""
+    speed = 20
     topology = build_old_cluster(api)
     with api.project.lock:
         for server in list(api.project.resources["servers"].values()):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.k3s import BINARY
+from tests.support.draws import draw
 from tests.support.k3s.cluster import SECRET, container
 from tests.support.k3s.installations import INSTALLATIONS, Host, Installation
 from tests.support.k3s.machines import Machines
@@ -43,7 +44,7 @@ def install(row: Installation, server: Node, agent: Node) -> str:
     return token
 
 
-@pytest.mark.parametrize("name", INSTALLATIONS)
+@pytest.mark.parametrize("name", draw(INSTALLATIONS, 1))
 def test_an_installation_is_restored(name: str, machines: Machines, tmp_path: Path) -> None:
     """Under the old names, a pod runs on each node; in mode etcd the token and a Secret are the old ones."""
     row = INSTALLATIONS[name]

@@ -38,7 +38,7 @@ from tests.support.lab.node_access import (
 from tests.support.postgres import postgres_clients
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 
@@ -266,7 +266,6 @@ def sqlite_lab(start_lab: StartLab) -> Lab:
     return lab
 
 
-@pytest.mark.release
 def test_sqlite_is_copied_consistently_while_in_use(sqlite_lab: Lab, tmp_path: Path) -> None:
     assert kubectl(sqlite_lab, "create", "configmap", "written").status == 0
     with connect_node(sqlite_lab, "server-1") as node:
@@ -282,7 +281,6 @@ def test_sqlite_is_copied_consistently_while_in_use(sqlite_lab: Lab, tmp_path: P
         )
 
 
-@pytest.mark.release
 def test_sigkill_leaves_no_sqlite_copy_on_the_server(sqlite_lab: Lab) -> None:
     with connect_node(sqlite_lab, "server-1") as node:
         kill_backup_when(sqlite_lab, lambda: [name for name in find_leftovers(node) if "state.db.drkit" in name])
@@ -301,7 +299,6 @@ def clients(postgres_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Path
     return postgres_clients.unpack(postgres_lab["nodes"][0]["container"], tmp_path_factory.mktemp("clients"))
 
 
-@pytest.mark.release
 def test_external_postgresql_is_dumped_with_row_counts(postgres_lab: Lab, clients: Path) -> None:
     with connect_node(postgres_lab, "server-1") as node:
         content, details = read_source(DatastoreSource((node,), "postgres", (clients,)))

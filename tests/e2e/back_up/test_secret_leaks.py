@@ -26,6 +26,7 @@ from drkit.sources.k3s import file_archive
 from drkit.vault.borg import open_vaults
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer
+from tests.support.draws import draw
 from tests.support.hetzner import hetzner_stub
 from tests.support.http_sink import Sink, sink
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
@@ -36,7 +37,7 @@ from tests.support.site import Site
 from tests.support.vault.engines import run_backup
 from tests.support.vault.retention import KEEP_ONE_DAY
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 SECRETS = resource("secrets", "Secret")
@@ -213,7 +214,7 @@ def owner(postgres: LabPostgres, lab_directory: Path, borg_server: BorgServer) -
 
 
 @pytest.mark.timeout(1800)  # about thirty monitored commands
-@pytest.mark.parametrize("form", ["json", pytest.param("text", marks=pytest.mark.hours)])
+@pytest.mark.parametrize("form", draw(["json", "text"], 1))
 def test_no_secret_leaks_to_output_files_notifications_or_processes(
     form: str,
     owner: Owner,

@@ -20,7 +20,7 @@ from tests.histories.rig.cluster import SERVER, WORKER
 from tests.histories.rig.kubelet import IMAGE_PREFIX
 from tests.histories.story import parse_story
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")

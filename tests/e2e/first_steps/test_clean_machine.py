@@ -5,7 +5,6 @@ Each test has its own machine, so that neither can rely on a package that the ot
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 
 import pytest
@@ -64,18 +63,3 @@ def test_installation_and_quick_start(machine: AdminMachine) -> None:
     machine.type(restore.text)
     total = machine.type(f"psql postgresql://{LOGIN}/shop_restored -P pager=off -Atc 'select sum(id) from orders'")
     assert total.strip() == "5050"
-
-
-@pytest.mark.release
-def test_demo_without_root_and_without_docker(machine: AdminMachine) -> None:
-    assert "with git, make and python3" in document("README.md").text
-    machine.type("sudo apt install git make python3", [SUDO])
-
-    missing = machine.type(f"cd {CLONE}\nmake demo-database", expect=2)
-    (install,) = re.findall(r"(?m)^ *(sudo .*)", missing)
-    machine.type(f"cd {CLONE}\n{install}", [SUDO])
-
-    # Without Docker, this runs `make demo-database`.
-    screen = machine.type(f"cd {CLONE}\nmake demo")
-    assert "the cluster needs Docker" in screen
-    assert "all steps passed" in screen

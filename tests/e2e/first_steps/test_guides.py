@@ -31,7 +31,7 @@ from tests.support.lab.volume_image import build_image
 from tests.support.runbooks import guide
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 AUDIT_FINDINGS = 23
 _SECONDS = 300

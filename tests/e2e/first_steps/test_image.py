@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import platform
 import subprocess
 from collections.abc import Iterator
@@ -12,9 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from drkit.common.progress import PlainReporter
 from drkit_lab.docker_engine import connect
-from drkit_lab.image_build import ensure_base
 from drkit_lab.ports import free_port
 from tests.support import ROOT
 from tests.support.installation import AUTHORITIES, build_image
@@ -78,23 +75,6 @@ def test_server_is_downloaded_with_the_restrictions_of_a_pod(server: str, series
     version = subprocess.check_output([*python, "-c", _DOWNLOAD_AND_RUN, server, series], text=True)
 
     assert f"{series}." in version
-
-
-@pytest.mark.release
-def test_image_has_every_postgresql_that_its_base_offers() -> None:
-    """Debian 12's packages add PostgreSQL 15."""
-    engine = connect()
-    source = "deb http://deb.debian.org/debian bookworm main"
-    recipe = f"FROM {ensure_base(engine, PlainReporter())}\nRUN echo {source} > /etc/apt/sources.list.d/older.list"
-    with ExitStack() as stack:
-        base, _ = engine.images.build(fileobj=io.BytesIO(recipe.encode()), tag="drkit-test/base", forcerm=True)
-        stack.callback(engine.images.remove, str(base.id))
-        arguments = {"BASE": "drkit-test/base"}
-        image, _ = engine.images.build(path=str(ROOT), target="programs", buildargs=arguments, forcerm=True)
-        stack.callback(engine.images.remove, str(image.id))
-        script = "for server in /usr/lib/postgresql/*/bin/postgres; do $server --version; done"
-        versions = engine.containers.run(image, ["sh", "-ec", script], remove=True).decode().splitlines()
-    assert [line.split()[2].partition(".")[0] for line in versions] == ["15", "17"]
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from tests.support.recovery_key import KEY_FILE
 
 __all__ = ["cluster"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def risks() -> dict[str, str]:
@@ -56,7 +56,6 @@ def api() -> Iterator[HetznerStandIn]:
         yield running
 
 
-@pytest.mark.hours
 @pytest.mark.usefixtures("public_dns")
 def test_cluster_at_hetzner(
     cluster: Plane, api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -106,7 +105,6 @@ def test_cluster_at_hetzner(
     drkit("status")
 
 
-@pytest.mark.hours
 def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Plane) -> None:
     assert "there is no target new-cluster" in drkit(*INIT[:-2]).stdout
     assert "has no spare machines" in drkit(*INIT, "--spare", "127.0.0.1").stdout  # as after an adoption
@@ -118,7 +116,6 @@ def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Pl
     assert "already exists" in drkit("init", "--name", "other", expect=2).stderr
 
 
-@pytest.mark.hours
 @pytest.mark.usefixtures("cluster")
 def test_owner_whose_own_tools_build_the_servers_follows_the_hints_to_safe() -> None:
     drkit(*INIT[:-2])
@@ -135,7 +132,6 @@ def test_owner_whose_own_tools_build_the_servers_follows_the_hints_to_safe() -> 
     assert "your own tools build the new cluster" in status
 
 
-@pytest.mark.hours
 def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
     (tmp_path / "k3s-w1/srv/db").mkdir()
     (tmp_path / "k3s-w1/srv/db/rows").write_text("1")

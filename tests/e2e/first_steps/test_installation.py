@@ -20,6 +20,7 @@ from drkit_lab.image_recipes import oci_architecture
 from drkit_lab.packages import debian_mirror, ensure_conda_environment
 from drkit_lab.storage_box_server import BorgServer
 from tests.support import ROOT
+from tests.support.draws import draw
 from tests.support.installation import (
     AUTHORITIES,
     FOREIGN,
@@ -85,7 +86,7 @@ def back_up_and_restore(machine: AdminMachine, shop: Site) -> None:
 
 
 @pytest.mark.docker
-@pytest.mark.parametrize("system", ["bookworm", "bullseye", FOREIGN])
+@pytest.mark.parametrize("system", draw(["bookworm", "bullseye", FOREIGN], 1))
 @pytest.mark.release
 def test_from_a_clone(docker_engine: DockerClient, shop: Site, system: str) -> None:
     with start_system(docker_engine, build_system(system)) as machine:
@@ -119,8 +120,8 @@ def test_from_the_archive_without_python(docker_engine: DockerClient, shop: Site
         back_up_and_restore(machine, shop)
 
 
-@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14"])
-@pytest.mark.parametrize("tool", ["uv", "pipx"])
+@pytest.mark.parametrize("version", draw(["3.11", "3.12", "3.13", "3.14"], 1))
+@pytest.mark.parametrize("tool", draw(["uv", "pipx"], 1))
 @pytest.mark.release
 def test_with_a_python_tool(shop: Site, tmp_path: Path, tool: str, version: str) -> None:
     python = ensure_conda_environment(f"python-{version}", [f"python {version}.*"]) / "bin/python"

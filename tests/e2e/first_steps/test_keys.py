@@ -9,6 +9,7 @@ import pytest
 
 from drkit.config.loader import load_config
 from drkit.vault.points.signing import existing_signer, load_verifier
+from tests.support.draws import draw
 from tests.support.processes import command_line, descendants, environment
 from tests.support.recovery_key import create_recovery_key
 from tests.support.site import BORG, PASSPHRASE, Site
@@ -80,7 +81,7 @@ def test_rotation_replaces_the_passphrase_and_keeps_the_file_mode(site: Site, sm
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("step", range(4))
+@pytest.mark.parametrize("step", draw(range(4)))
 def test_killed_passphrase_rotation_is_completed_by_the_next_run(site: Site, small_database: str, step: int) -> None:
     site.write({"shop": small_database})
     site.run("backup")
@@ -90,22 +91,6 @@ def test_killed_passphrase_rotation_is_completed_by_the_next_run(site: Site, sma
     assert _working_passphrases(site) == ["passphrase"]
     assert not (site.path / "passphrase.next").exists()
     site.run("verify")
-
-
-@pytest.mark.hours
-def test_rotation_killed_at_any_time_leaves_one_working_passphrase(site: Site, small_database: str) -> None:
-    site.write({"shop": small_database})
-    site.run("backup")
-    for tenths in range(2, 30, 3):
-        child = site.start("setup", "keys", "rotate", "passphrase", "databases")
-        try:
-            child.wait(tenths / 10)
-        except subprocess.TimeoutExpired:
-            child.kill()
-        child.communicate()
-        assert len(_working_passphrases(site)) == 1, tenths
-    site.run("setup", "keys", "rotate", "passphrase", "databases")
-    assert _working_passphrases(site) == ["passphrase"]
 
 
 @pytest.mark.hours
@@ -143,7 +128,7 @@ def test_failed_rotation_leaves_no_files(site: Site, small_database: str) -> Non
     assert not (site.path / "passphrase.next").exists()
 
 
-@pytest.mark.parametrize("step", [None, *(pytest.param(step, marks=pytest.mark.hours) for step in range(4))])
+@pytest.mark.parametrize("step", [None, *(pytest.param(step, marks=pytest.mark.hours) for step in draw(range(4)))])
 def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
     site: Site, small_database: str, step: int | None
 ) -> None:

@@ -25,6 +25,7 @@ from drkit.restore.rehearsal.blank_machine import blank_machine
 from drkit.vault.site import open_site
 from drkit_lab.packages import ensure_conda_programs
 from drkit_lab.storage_box_server import run_storage_box
+from tests.support.draws import draw
 from tests.support.recovery_key import (
     CREATE_KEY,
     PasswordManager,
@@ -174,8 +175,8 @@ def test_overwritten_key_of_a_volume_is_repaired(site: Site, new_machine: NewMac
     assert [file.read_text() for file in blank.path.glob("out/**/file")] == ["content"]
 
 
-@pytest.mark.hours
-@pytest.mark.parametrize("secret", ["passphrase", "signing-key"])
+@pytest.mark.release
+@pytest.mark.parametrize("secret", draw(["passphrase", "signing-key"], 1))
 def test_blank_machine_restores_wherever_a_rotation_is_killed(site: Site, new_machine: NewMachine, secret: str) -> None:
     with volume_site(site.path) as volume:
         site.environment |= {name: str(site.path / name) for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME")}

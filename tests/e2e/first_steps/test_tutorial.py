@@ -20,7 +20,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.plain_words import find_internal_words
 from tests.support.runbooks import document, guide, pages
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 def test_tutorial_works_as_written_and_needs_no_internal_word(owner: Owner) -> None:

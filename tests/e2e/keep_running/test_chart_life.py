@@ -53,7 +53,7 @@ def test_life_in_the_cluster(world: World) -> None:
     uninstall(world, machine)
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_new_node_and_namespace_are_protected_with_no_command(world: World, tmp_path: Path) -> None:
     machine = install_from_the_readme(world)
     edit(machine, {("schedule", "backup"): this_minute(world)})

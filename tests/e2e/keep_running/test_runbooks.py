@@ -27,7 +27,7 @@ from tests.support.recovery_key import take_recovery_key
 from tests.support.runbooks import guide, pages
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
 
 DATABASE = "postgres/main-db"
 UNCOVERED_VOLUME = "docfast/hostpath_srv_cache"

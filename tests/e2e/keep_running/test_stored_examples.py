@@ -18,7 +18,7 @@ from tests.support.postgres import versions
 from tests.support.site import Site
 from tests.support.stored_examples.contents import CLUSTERS, DIRECTORY, IN_DUMP, NOTES, ONLY_IN_WAL
 from tests.support.stored_examples.unpack import Example, unpack_example
-from tests.support.year.clock import run_with_own_clock
+from tests.support.unattended.clock import run_with_own_clock
 
 pytestmark = pytest.mark.slow
 
@@ -136,6 +136,8 @@ def test_examples_do_not_depend_on_the_date(year: int) -> None:
 
     with TemporaryDirectory() as name:
         Path(name).chmod(0o1777)  # PostgreSQL runs as another user
-        status = run_with_own_clock(Path(name), "tests.support.year.pytest_in_year", str(year), __file__, "-mnot hours")
+        status = run_with_own_clock(
+            Path(name), "tests.support.unattended.pytest_in_year", str(year), __file__, "-mnot hours"
+        )
 
     assert status == 0

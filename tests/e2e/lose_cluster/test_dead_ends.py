@@ -17,7 +17,7 @@ from tests.support.site import Site
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 NODE = "k3s-1"
 RESTORE = ("restore", "--to=new-cluster")

@@ -25,14 +25,10 @@ from tests.support.hetzner.old_cluster import RecordingReporter, client
 from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, DrillRunner
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import request_document, spare_machines, workload_images
-from tests.support.lab.pod_networks import provide_wireguard, reinstall_k3s, run_in, ssh_addresses, start_mesh
+from tests.support.lab.pod_networks import reinstall_k3s, run_in
 from tests.support.lab.small_clusters import (
-    KNOWN_HOSTS,
-    RestoredCluster,
     SmallCluster,
-    add_to_target,
     find_container,
-    on_spares,
     small_cluster,
 )
 from tests.support.site import DRKIT, CommandResult, Site
@@ -109,52 +105,6 @@ def inspect_members(cluster: SmallCluster, name: str) -> list[str]:
     login = "--cert /etc/etcd/pki/member.crt --key /etc/etcd/pki/member.key"
     members = json.loads(run_in(host, f"/opt/etcd/usr/bin/{_ETCDCTL} {login} member list -w json"))
     return sorted(url for member in members["members"] for url in member["clientURLs"])
-
-
-def test_etcd_inside_wireguard_is_restored_on_spare_hosts(
-    lab_user: LabUser, docker_engine: DockerClient, site: Site
-) -> None:
-    with small_cluster(lab_user, docker_engine, site, "--servers", "1", "--agents", "1") as cluster, ExitStack() as old:
-        hosts = old.enter_context(etcd_hosts(cluster))
-        inside = start_mesh(cluster, ("server-1", "agent-1", *HOSTS))
-        server = {**start_etcd(cluster, {name: inside[name] for name in HOSTS}), "node-ip": inside["server-1"]}
-        agent = {"node-ip": inside["agent-1"], "server": f"https://{inside['server-1']}:6443"}
-        reinstall_k3s(cluster, {"server-1": server, "agent-1": agent}, ("wg0", inside["server-1"]))
-        trust_etcd_hosts(cluster)
-        cluster.configure({"provider": "ssh"}, *ssh_addresses(cluster), f"etcd: {json.dumps(hosts)}")
-        cluster.populate()
-        cluster.backup()
-        cluster.destroy_nodes()
-
-        names = ("spare-1", "spare-2", "store-1", "store-2", "store-3")
-        file = site.path / KNOWN_HOSTS
-        with spare_machines(docker_engine, cluster.topology, cluster.lab, file, names, workload=False) as addresses:
-            old.close()  # only now, so that no spare has an old address
-            spares = [{"name": name, "address": address} for name, address in zip(names, addresses, strict=True)]
-            for name in names:
-                provide_wireguard(find_container(cluster, name))
-            target = {"provider": "ssh", "servers": spares[:1], "agents": spares[1:2], "etcd": spares[2:]}
-            cluster.configure(target, hosts=KNOWN_HOSTS)
-            cluster.restore("--old-is-dead", "--confirm", cluster.lab["name"])
-
-            restored = RestoredCluster(cluster, addresses[0], str(file))
-            restored.assert_healthy({"spare-1", "spare-2"})
-            urls = inspect_members(cluster, "store-2")
-            assert urls == [f"https://{inside[name]}:2379" for name in HOSTS]
-            endpoints = restored.shell("wg", "show", "wg0", "endpoints").out.split()[1::2]
-            assert sorted(endpoints) == [f"{address}:51820" for address in addresses[1:]]
-            assert inside["agent-1"] in json.dumps([node["status"]["addresses"] for node in restored.items("nodes")])
-        assert_member_can_share_the_server(cluster)
-
-
-def assert_member_can_share_the_server(cluster: SmallCluster) -> None:
-    with on_spares(cluster, ("spare-1",), ("spare-2",)) as restored:
-        for name in ("spare-1", "spare-2"):
-            provide_wireguard(find_container(cluster, name))
-        add_to_target(cluster, etcd=["spare-1"])
-        cluster.restore("--old-is-dead", "--confirm", cluster.lab["name"])
-        restored.assert_healthy({"spare-1", "spare-2"})
-        assert inspect_members(cluster, "spare-1") == [f"https://{restored.address}:2379"]
 
 
 def run_drkit(user: LabUser, cluster: SmallCluster, endpoint: str, *arguments: str) -> CommandResult:

@@ -27,7 +27,7 @@ from tests.support.oci_images import OTHER_ARCHITECTURE, ImageBlobs
 from tests.support.site import Site
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 REGISTRY_PORT = 30500
 REPOSITORY = f"localhost:{REGISTRY_PORT}/shop"

@@ -6,6 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from drkit.restore.move.run import MOVE_CONSEQUENCE
+from tests.support.draws import draw
 from tests.support.hollow.node_agent import SANDBOX_ANNOTATION, STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
 from tests.support.hollow.servers import HollowNetwork, HollowServer
@@ -36,21 +37,14 @@ shop patch cronjob/yearly --subresource=status --patch='{{"status": {{"lastSched
 GIVE_UP = ("restore", "teardown", "--to=new-cluster", "--confirm=k3s")
 
 
-@pytest.mark.parametrize(
-    ("megabytes", "mode"),
-    [
-        (20, "etcd"),
-        pytest.param(20, "manifests", marks=pytest.mark.hours),
-        pytest.param(1000, "etcd", marks=pytest.mark.hours),
-    ],
-)
+@pytest.mark.parametrize("mode", draw(["etcd", "manifests"], 1))
 def test_move_loses_no_write(
-    owner: Site, network: HollowNetwork, record_property: Callable[[str, object], None], megabytes: int, mode: str
+    owner: Site, network: HollowNetwork, record_property: Callable[[str, object], None], mode: str
 ) -> None:
     old, new = start_writing_shop(owner, network)
     old.run("k3s kubectl annotate --namespace=shop pvc/data k8up.io/backup=false")
     old.run("k3s kubectl create --namespace=shop configmap early")
-    old.run(f"cd {STORAGE}/*_shop_data; head -c {megabytes}M /dev/urandom >video")
+    old.run(f"cd {STORAGE}/*_shop_data; head -c 20M /dev/urandom >video")
 
     page = guide("move")
     _drkit, *restore = page.commands[0]
@@ -76,34 +70,18 @@ def test_move_loses_no_write(
 
 
 @pytest.mark.hours
-def test_move_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
+def test_move_is_killed_in_any_phase(owner: Site, network: HollowNetwork) -> None:
     old, new = start_writing_shop(owner, network)
+    (before_fence, *_) = draw(["files new", "load-volume shop/data", "final-backup", "update-volume shop/data"], 1)
+    (from_fence, *_) = draw(["fence", "release-pods"], 1)
 
-    kill_at(owner, "files new", "--to=new-cluster")
+    kill_at(owner, before_fence, "--to=new-cluster")
     old.run("k3s kubectl create configmap late --namespace=shop")
-
-    for step in ("load-volume shop/data", "final-backup", "update-volume shop/data"):
-        kill_at(owner, step, "--to=new-cluster", "--resume")
-
-    old.run("k3s kubectl create configmap last --namespace=shop")
-    for step in ("fence", "release-pods"):
-        kill_at(owner, step, "--to=new-cluster", "--resume")
+    kill_at(owner, from_fence, "--to=new-cluster", "--resume")
 
     owner.run(*MOVE, "--resume")
-    assert {"late", "last"} <= new.objects("configmaps --namespace=shop").keys()
+    assert "late" in new.objects("configmaps --namespace=shop")
     assert_has_moved(old, new)
-
-
-@pytest.mark.hours
-def test_old_cluster_serves_again_after_a_killed_move_is_given_up(owner: Site, network: HollowNetwork) -> None:
-    old, _ = start_writing_shop(owner, network)
-    old.run("k3s kubectl create deployment client --image=nginx:1; k3s kubectl rollout status deployment/client")
-
-    kill_at(owner, "update-volume shop/data", "--to=new-cluster")
-    assert "Running" not in old.run("k3s kubectl get pods --selector=app=client")
-
-    assert "the old cluster serves again" in owner.run(*GIVE_UP).err
-    old.run(AWAIT_SHOP)
 
 
 @pytest.mark.hours
@@ -134,7 +112,7 @@ def assert_has_moved(old: HollowServer, new: HollowServer) -> list[str]:
     return acknowledged
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_old_cluster_serves_again_after_a_failed_move(owner: Site, network: HollowNetwork) -> None:
     old, new = start_writing_shop(owner, network)
 

@@ -29,8 +29,9 @@ from tests.support.postgres import versions
 from tests.support.volume_site import NAME, VolumeSite, volume_site
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(COLD_START_SECONDS)
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
+_BACKUPS = 2
 DATABASE = "chat"
 SPARE = {"name": DATABASE, "dsn": {"env": "SPARE_URL"}}
 
@@ -41,11 +42,8 @@ class Backup(NamedTuple):
     acknowledged_before: set[str]
 
 
-@pytest.mark.parametrize("rounds", [pytest.param(1, marks=pytest.mark.slow), pytest.param(10, marks=pytest.mark.hours)])
 @pytest.mark.parametrize("application", [Gitea(), Synapse()], ids=lambda application: application.name)
-def test_backup_under_load_comes_back_whole(
-    application: Application, rounds: int, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_backup_under_load_comes_back_whole(application: Application, tmp_path_factory: pytest.TempPathFactory) -> None:
     judge = Judge(application)
     start = partial(run_process, application, application.install(), tmp_path_factory.mktemp("application"))
     backups = []
@@ -62,7 +60,7 @@ def test_backup_under_load_comes_back_whole(
                     users.append(Developer(endpoint, tmp_path_factory.mktemp("clone")).push)
 
                 with working(users):
-                    for _ in range(rounds):
+                    for _ in range(_BACKUPS):
                         acknowledged = set(judge.acknowledged)
                         volume = site.back_up()
                         backups.append(Backup(site.descriptor.id, volume, acknowledged))

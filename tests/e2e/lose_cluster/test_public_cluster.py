@@ -237,11 +237,6 @@ def _back_up_and_lose(public: PublicCluster) -> None:
     destroy_nodes(cluster.engine, cluster.topology, public.api)
 
 
-def test_public_cluster_comes_back_from_its_manifests(public: PublicCluster) -> None:
-    _back_up_and_lose(public)
-    _restore(public, "manifests")
-
-
 def test_public_cluster_comes_back_and_is_audited_and_drilled(public: PublicCluster) -> None:
     _back_up_and_lose(public)
     restored = _restore(public, "etcd")

@@ -42,7 +42,7 @@ from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 PROXY = "10.9.0.1"
 SHOP = "shop.example.com"

@@ -127,7 +127,7 @@ def test_cluster_is_rebuilt_from_the_etcd_snapshot_of_each_release(
     assert_shop_is_back([spare])
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_three_etcd_servers_are_restored_in_both_modes(owner: Site, network: HollowNetwork) -> None:
     old = [network.boot(f"old-{number}") for number in range(3)]
     first, *others = old

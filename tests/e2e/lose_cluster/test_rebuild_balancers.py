@@ -13,6 +13,7 @@ import pytest
 from drkit.restore.cutover.floating_ips import UNIT
 from drkit.target.providers.hetzner.project import SERVICE_UID_LABEL
 from drkit_lab.k3s.standin import paths
+from tests.support.draws import draw
 from tests.support.hetzner.old_cluster import add_api_balancer, delete_resources
 from tests.support.hollow.cloud_controller import CONTROLLER, PAGES, cloud_controller
 from tests.support.hollow.hetzner_backend import PRIVATE_INTERFACE
@@ -28,7 +29,7 @@ from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 ORDERS = "three orders"
 SHOP = f"""
@@ -54,9 +55,7 @@ spec:
 """
 
 
-@pytest.mark.parametrize(
-    ("mode", "lost"), [pytest.param("manifests", (), marks=pytest.mark.release), ("etcd", ("load_balancers",))]
-)
+@pytest.mark.parametrize(("mode", "lost"), draw([("manifests", ()), ("etcd", ("load_balancers",))], 1))
 def test_hetzner_k3s_serves_through_both_load_balancers(
     project: HollowProject, mode: str, lost: tuple[str, ...]
 ) -> None:

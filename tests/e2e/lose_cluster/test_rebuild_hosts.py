@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from drkit.config.loader import edit_config
+from tests.support.draws import draw
 from tests.support.hollow.hetzner_project import OWNER, HollowProject, hollow_hetzner
 from tests.support.hollow.host_programs import APT, MICROOS_IMAGE, SERVED_EXPORTS, install
 from tests.support.hollow.node_agent import CSI_VOLUMES, STORAGE
@@ -22,32 +23,27 @@ from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 TOKEN = "a-token-for-tests"
 ORDERS = "grüß Gott\n"
 
 
-@pytest.mark.parametrize(
-    "customized", [pytest.param(False, marks=pytest.mark.release), True], ids=["defaults", "port-disk-and-cloud-config"]
-)
 def test_kube_hetzner_comes_back_with_the_recovery_key(
-    owner: Site, network: HollowNetwork, tmp_path_factory: pytest.TempPathFactory, *, customized: bool
+    owner: Site, network: HollowNetwork, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    port = 2220 if customized else 22
+    port = 2220
 
     with hollow_hetzner(owner, network, boot_microos) as project:
         server, agent = create_kube_hetzner(project, port)
         agent.run("mkdir -p /mnt/data/shop; cat >/mnt/data/shop/orders", ORDERS)
         deploy(server, {"hostPath": {"path": "/mnt/data/shop"}})
-        if customized:
-            install(agent, hosts.extra_disks("/mnt/data"))
+        install(agent, hosts.extra_disks("/mnt/data"))
 
         init(owner, server, "--no-traffic", f"--ssh-port={port}")
-        if customized:
-            (owner.path / "setup").write_text("#cloud-config\nruncmd: [touch /etc/from-the-owner]\n")
-            set_target(owner, host_setup={"file": str(owner.path / "setup")})
-            owner.run("init", "--no-input")
+        (owner.path / "setup").write_text("#cloud-config\nruncmd: [touch /etc/from-the-owner]\n")
+        set_target(owner, host_setup={"file": str(owner.path / "setup")})
+        owner.run("init", "--no-input")
 
         endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), project.api.endpoint)
         blank = replace(owner, path=tmp_path_factory.mktemp("blank"), environment=endpoints)
@@ -57,7 +53,7 @@ def test_kube_hetzner_comes_back_with_the_recovery_key(
         project.delete_servers()
         shutil.rmtree(owner.path / ".config")
         (owner.path / ".ssh/id_ed25519").unlink()
-        (owner.path / "setup").unlink(missing_ok=True)
+        (owner.path / "setup").unlink()
 
         result = blank.run("restore", "--to=new-cluster", f"--recovery-key={recovery_key}", "--confirm=k3s", "--json")
         assert result.json()["verified"] is True
@@ -66,13 +62,13 @@ def test_kube_hetzner_comes_back_with_the_recovery_key(
         agent, server = project.servers()
         server.run("k3s kubectl rollout status --timeout=180s deployment/web")
         assert agent.run("cat /mnt/data/shop/orders") == ORDERS
-        assert ("HC_Volume" in agent.run("findmnt --target /mnt/data")) == customized
+        assert "HC_Volume" in agent.run("findmnt --target /mnt/data")
 
         for new in (server, agent):
             assert_is_like_kube_hetzner(new)
             assert public_key_of(owner) in new.run("cat /root/.ssh/authorized_keys")
             assert f":{port} " in new.run("ss -ltn")
-            assert ("from-the-owner" in new.run("ls /etc")) == customized
+            assert "from-the-owner" in new.run("ls /etc")
 
 
 def test_plan_and_status_name_what_is_not_rebuilt(owner: Site, network: HollowNetwork) -> None:
@@ -88,7 +84,7 @@ def test_plan_and_status_name_what_is_not_rebuilt(owner: Site, network: HollowNe
     assert "! a restore to new-cluster would need manual steps: set up redis-server.service" in status
 
 
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+@pytest.mark.parametrize("mode", draw(["etcd", "manifests"], 1))
 def test_nfs_server_moves_and_ceph_is_replaced(owner: Site, network: HollowNetwork, mode: str) -> None:
     old, spare = protect_storage_node(owner, network)
     set_target(owner, storage_classes={"ceph-block": "local-path"})

@@ -20,6 +20,7 @@ from drkit.restore.refill.run import preview_refill, refill_cluster, resume_refi
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.request import RestoreRequest
+from tests.support.draws import draw
 from tests.support.kube.gitops_objects import with_metadata
 from tests.support.kube.refill_objects import secret
 from tests.support.lab.flux import install_controller, kustomization, running_flux
@@ -48,6 +49,7 @@ def test_used_data_is_refused_and_an_interrupted_refill_continues(tmp_path: Path
         assert_complete(wiki, report)
 
 
+@pytest.mark.release
 def test_servers_that_wait_for_a_lost_secret_get_their_data(tmp_path: Path, lab_directory: Path) -> None:
     with rebuilt_wiki(tmp_path, lab_directory) as wiki:
 
@@ -76,9 +78,10 @@ def test_recovered_database_is_kept_on_request(tmp_path: Path, lab_directory: Pa
         assert "database/wiki/db/articles" in report.unverified
 
 
+@pytest.mark.release
 @pytest.mark.real
 @pytest.mark.timeout(COLD_START_SECONDS)
-@pytest.mark.parametrize("is_late", [False, True], ids=["deployed", "late"])
+@pytest.mark.parametrize("is_late", draw([False, True], 1))
 def test_flux_keeps_what_git_has(tmp_path: Path, lab_directory: Path, *, is_late: bool) -> None:
     program = install_controller()
 

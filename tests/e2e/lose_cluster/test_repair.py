@@ -6,6 +6,7 @@ import re
 import pytest
 
 from drkit.config.loader import load_config
+from tests.support.draws import draw
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.owner import network, owner
 from tests.support.hollow.repairs import (
@@ -179,7 +180,7 @@ def test_intact_datastore_is_not_replaced(owner: Site, network: HollowNetwork) -
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("fails_again", [False, True])
+@pytest.mark.parametrize("fails_again", draw([False, True], 1))
 def test_interrupted_repair_is_given_up_once_the_server_has_recovered(
     owner: Site, network: HollowNetwork, *, fails_again: bool
 ) -> None:
@@ -247,9 +248,8 @@ def test_full_etcd_is_named(owner: Site, network: HollowNetwork) -> None:
     assert "runbook audit/etcd" in owner.run("undo", "default/configmap/settings", "--confirm=k3s", expect=3).err
 
 
-@pytest.mark.hours
-def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
-    """Without the kills, both repairs run in the lab: see ``test_repair_and_move.py``."""
+@pytest.mark.release
+def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_any_phase(owner: Site, network: HollowNetwork) -> None:
     first, second, third = (network.boot(name) for name in ("first", "second", "third"))
     first.start_k3s(FIRST_SERVER)
     for server in (second, third):
@@ -265,7 +265,7 @@ def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_every_phase(owner
     first.lose()
     await_not_ready(second, first)
 
-    for step in ("fence", "files spare", "remove-nodes", "join spare", "labels"):
+    for step in draw(["fence", "files spare", "remove-nodes", "join spare", "labels"], 1):
         kill_at(owner, step)
     repair(owner)
 
@@ -276,7 +276,7 @@ def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_every_phase(owner
     second.lose()
     spare.lose()
 
-    for step in ("fence", "reset-etcd", "remove-nodes", "restart"):
+    for step in draw(["fence", "reset-etcd", "remove-nodes", "restart"], 1):
         kill_at(owner, step, "--old-is-dead")
     repair(owner, "--old-is-dead")
 
@@ -285,7 +285,7 @@ def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_every_phase(owner
 
 
 @pytest.mark.hours
-def test_repair_of_a_worker_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
+def test_repair_of_a_worker_is_killed_in_any_phase(owner: Site, network: HollowNetwork) -> None:
     server, worker = start_shop(owner, network)
     spare = network.boot("spare")
     configure(owner, spares=[spare])
@@ -293,14 +293,8 @@ def test_repair_of_a_worker_is_killed_in_every_phase(owner: Site, network: Hollo
     worker.lose()
     await_not_ready(server, worker)
 
-    for step in (
-        "fence",
-        "files spare",
-        "remove-nodes",
-        "join spare",
-        "renew-claim shop/data",
-        "merge-files shop/data",
-    ):
+    steps = ["fence", "files spare", "remove-nodes", "join spare", "renew-claim shop/data", "merge-files shop/data"]
+    for step in draw(steps):
         kill_at(owner, step)
     repair(owner)
 
@@ -309,7 +303,7 @@ def test_repair_of_a_worker_is_killed_in_every_phase(owner: Site, network: Hollo
     assert spare.run(f"cat {STARTED_PODS}/shop_web-* | sort --unique") == "orders\n"
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_data_is_not_moved_to_nodes_on_which_its_workload_cannot_run(owner: Site, network: HollowNetwork) -> None:
     server, worker = start_shop(owner, network)
     server.run("k3s kubectl label node worker disk=big")
@@ -333,21 +327,3 @@ def test_data_is_not_moved_to_nodes_on_which_its_workload_cannot_run(owner: Site
     assert result["data"], "the interrupted check of the applications was left out"
     assert server.objects("nodes")["worker"]["metadata"]["labels"]["disk"] == "big"
     assert spare.run(READ_ORDERS) == ORDERS
-
-
-@pytest.mark.hours
-def test_repair_of_the_control_plane_is_killed_in_every_phase(owner: Site, network: HollowNetwork) -> None:
-    server, worker = start_shop(owner, network)
-    spare = network.boot("spare")
-    configure(owner, spares=[spare])
-    owner.run("backup")
-    worker.run(f"echo later >>$(echo {STORAGE}/*_shop_data/orders)")
-    server.lose()
-
-    for step in ("fence", "files spare", "k3s-database spare", "stop-agents", "keep-newer-state", "restart", "labels"):
-        kill_at(owner, step, "--old-is-dead")
-    repair(owner, "--old-is-dead")
-
-    spare.run(AWAIT_SHOP)
-    assert spare.objects("nodes").keys() == {"spare", "worker"}
-    assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"

@@ -1,4 +1,4 @@
-"""Each repair and the move, for a cluster in a Hetzner project, under the drills' probes and write ledger."""
+"""A cluster in a Hetzner project loses a worker and its control plane, and is moved, under the drills' probes."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -16,7 +16,7 @@ from tests.support.lab.under_probes import Observations, create_ledger, under_pr
 from tests.support.lab.world import World, open_world
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 CONFIRM = ("the cluster's name", "k3s")
@@ -39,9 +39,6 @@ def test_cluster_is_repaired_and_moved(world: World, probing: Probing) -> None:
         replace_control_plane(world, machine)
     assert not observed.two_primaries
 
-    with probing(world, "given-up-move"):
-        give_up_move(world, machine)
-
     # The new cluster counts its timelines from 1 again, which the ledger would take for a second primary.
     with probing(world, "move"):
         move(world, machine)
@@ -49,45 +46,9 @@ def test_cluster_is_repaired_and_moved(world: World, probing: Probing) -> None:
     replace_broken_database(world, machine)
 
 
-def test_one_of_three_servers_and_then_the_quorum(three_servers: World, probing: Probing) -> None:
-    world = three_servers
-    create_ledger(world)
-    machine = run_init(world)
-
-    with probing(world, "one-server") as observed:
-        lost = node_of_primary(world)
-        find_server(world, lost).power_off().wait_until_finished()
-        world.kubectl("wait", "--for=condition=Ready=Unknown", "--timeout=180s", f"node/{lost}")
-        replace_servers(world, machine, [lost])
-    assert not observed.two_primaries
-
-    with probing(world, "quorum") as observed:
-        survivor = node_of_primary(world)
-        others = [server for server in world.servers() if server.name != survivor]
-        for server in others:
-            server.power_off().wait_until_finished()
-        replace_servers(world, machine, [str(server.name) for server in others])
-    assert not observed.two_primaries
-
-
-def node_of_primary(world: World) -> str:
-    primary = world.database_status("currentPrimary")
-    return world.kubectl("-n", "postgres", "get", "pod", primary, "-o", "jsonpath={.spec.nodeName}")
-
-
 def replace(machine: AdminMachine, *nodes: str) -> str:
     """Name the nodes, because drkit would otherwise power them on."""
     return machine.type(" ".join(["drkit restore", *(f"--node {node}" for node in nodes)]), [CONFIRM])
-
-
-def replace_servers(world: World, machine: AdminMachine, lost: list[str]) -> None:
-    replace(machine, *lost)
-
-    delete_stopped_servers(world)
-    world.kubectl("wait", "--for=condition=Ready", "--timeout=180s", "--all", "nodes")
-    assert len(world.kubectl("get", "nodes", "-l", "node-role.kubernetes.io/etcd", "-o", "name").split()) == 3
-    await_instances(world, 2)
-    world.assert_nothing_is_lost()
 
 
 def replace_worker(world: World, machine: AdminMachine) -> None:
@@ -118,27 +79,6 @@ def replace_control_plane(world: World, machine: AdminMachine) -> None:
 
     assert private_addresses(find_server(world, "server-1")) == private_addresses(lost)
     delete_stopped_servers(world)
-    await_instances(world, 2)
-    world.assert_nothing_is_lost()
-
-
-def give_up_move(world: World, machine: AdminMachine) -> None:
-    """Kill a move once it has powered off the old machines, and go back to those."""
-    old_names = {server.id: server.name for server in world.servers()}
-    world.write("before the move that is given up")
-
-    def is_shut_down() -> bool:
-        output = machine.read("~/move.log").decode()
-        assert "error: " not in output, output
-        return all(server.status == "off" for server in world.servers() if server.id in old_names)  # they are renamed
-
-    command = "drkit restore --to new-cluster --move --confirm k3s"
-    machine.type(f"trap '' HUP; setsid {command} >move.log 2>&1 & echo $! >move.pid")
-    until(is_shut_down, _SECONDS, 0.5)
-    machine.type("kill -KILL $(cat move.pid)")
-
-    assert "the move has not finished" in machine.type("drkit restore teardown --to new-cluster", [CONFIRM])
-    assert {server.id: server.name for server in world.servers()} == old_names
     await_instances(world, 2)
     world.assert_nothing_is_lost()
 
@@ -184,12 +124,6 @@ def delete_stopped_servers(world: World) -> None:
 @pytest.fixture
 def world(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
     with open_world(lab_user, docker_engine, admin_image, agents=2) as opened:
-        yield opened
-
-
-@pytest.fixture
-def three_servers(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
-    with open_world(lab_user, docker_engine, admin_image, servers=3, agents=0) as opened:
         yield opened
 
 

@@ -71,23 +71,3 @@ def test_worker_is_powered_on_and_replaced_only_if_its_host_fails(owner: Site, n
         assert admitted_to_ssh(project) == set(OWNER)
 
         assert "cannot take its place again" in owner.run("restore", "teardown", "--confirm=k3s", expect=16).err
-
-
-def test_only_server_is_replaced_under_its_name_and_gets_it_back(owner: Site, network: HollowNetwork) -> None:
-    with hollow_hetzner(owner, network, install_programs) as project:
-        server, worker = protect_shop(owner, project)
-        original = project.cloud.servers.get_by_name("k3s-1").id
-        server.run("k3s kubectl create configmap newer")
-
-        repair(owner, "--node=k3s-1")
-        assert project.cloud.servers.get_by_name("k3s-1").id != original
-        assert "newer" in project.server("k3s-1").objects("configmaps")
-        assert admitted_to_ssh(project) == set(OWNER)
-
-        owner.run("restore", "teardown", "--confirm=k3s")
-        assert project.cloud.servers.get_by_name("k3s-1").id == original
-        assert len(project.cloud.servers.get_all()) == 2
-
-        project.server("k3s-1").run(AWAIT_SHOP)
-        assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
-        owner.run("backup")

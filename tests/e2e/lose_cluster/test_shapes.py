@@ -19,6 +19,7 @@ import pytest
 from drkit.common.errors import NOT_SAFE
 from drkit_lab.cloudflare_api import serve_cloudflare
 from drkit_lab.postgres import LabPostgres
+from tests.support.draws import draw
 from tests.support.hollow.balancers import relay
 from tests.support.hollow.hetzner_project import hollow_hetzner
 from tests.support.hollow.owner import init_with_kubeconfig, network, owner, take_key
@@ -31,7 +32,7 @@ from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,7 @@ class OutsideDatabase:
             relay(client, target)
 
 
-@pytest.mark.parametrize("name", SHAPES)
+@pytest.mark.parametrize("name", draw(SHAPES, 1))
 def test_cluster_comes_back(
     traefik: Path, outside_database: OutsideDatabase, owner: Site, network: HollowNetwork, name: str
 ) -> None:

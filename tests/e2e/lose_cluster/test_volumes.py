@@ -34,7 +34,7 @@ from tests.support.lab.volume_image import WORKLOAD, build_image
 from tests.support.site import PASSPHRASE, Site
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 TARGET = "new"
 TOKEN = "a-token-for-tests"

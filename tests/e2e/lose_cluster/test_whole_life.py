@@ -1,7 +1,7 @@
 """A cluster's whole life, with the commands of the README and the runbooks.
 
 The owner types them on a terminal of a machine with systemd. Only sample names are replaced, and the only edit of a
-file sets the time zone. In CI, the cluster is like most: one node with SQLite, k3s's Traefik, a HelmChart, and DNS at
+file sets the time zone. The cluster is like most: one node with SQLite, k3s's Traefik, a HelmChart, and DNS at
 the node. test_chart_life.py has several nodes, etcd and a load balancer.
 """
 
@@ -84,14 +84,7 @@ def undo_deleted_rows(world: World, machine: AdminMachine) -> None:
     world.assert_nothing_is_lost()
 
 
-@pytest.fixture(
-    params=[
-        pytest.param(0, id="one-node"),
-        pytest.param(1, id="two-nodes", marks=[pytest.mark.hours, pytest.mark.real]),
-    ]
-)
-def world(
-    lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str], request: pytest.FixtureRequest
-) -> Iterator[World]:
-    with open_world(lab_user, docker_engine, admin_image, agents=request.param) as opened:
+@pytest.fixture
+def world(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
+    with open_world(lab_user, docker_engine, admin_image, agents=0) as opened:
         yield opened

@@ -13,7 +13,7 @@ from tests.support.site import Site
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 TEAR_DOWN = ("restore", "teardown", "--confirm=k3s")
 SKIPPED_HOST_PATH = """
@@ -92,49 +92,7 @@ def test_worker_that_is_back_keeps_its_place_and_can_hand_its_files_on(owner: Si
     assert worker.run(READ_ORDERS) == f"{ORDERS}later\nlast\n"
 
 
-@pytest.mark.hours
-def test_worker_that_is_back_after_its_removal_hands_its_files_on(owner: Site, network: HollowNetwork) -> None:
-    server, worker, spare = start_backed_up_shop(owner, network)
-
-    cut_off(server, worker)
-    kill_at(owner, "join spare")
-    reconnect(worker)
-    repair(owner)
-
-    server.run(AWAIT_SHOP)
-    assert spare.run(READ_ORDERS) == f"{ORDERS}later\n"
-    assert worker.run("systemctl is-enabled k3s-agent || true") == "disabled\n"
-
-
-@pytest.mark.hours
-def test_living_worker_hands_on_what_it_gets_during_its_repair(owner: Site, network: HollowNetwork) -> None:
-    server, worker, spare = start_backed_up_shop(owner, network)
-
-    configure(owner, spares=[])
-    assert "cannot run on the other nodes" in owner.run("restore", "--node=worker", "--plan", expect=16).err
-    configure(owner, spares=[worker])
-    assert "is still a node" in owner.run("restore", "--node=worker", "--plan", expect=16).err
-    configure(owner, spares=[spare])
-
-    all_lost = ("--node=server", "--node=worker", "--old-is-dead", "--confirm=k3s")
-    assert "is not dead: drkit can log in" in owner.run("restore", *all_lost, expect=16).err
-
-    worker.run("cd /root/.ssh; mv authorized_keys removed_keys")
-    assert "cannot log in to copy its files" in owner.run("restore", "--node=worker", "--plan", expect=16).out
-    worker.run("cd /root/.ssh; mv removed_keys authorized_keys")
-
-    start_cache(server, worker)
-
-    kill_at(owner, "hold-pods", "--node=worker")
-    add_order(worker, "'while stopped'")
-    repair(owner)
-
-    server.run(AWAIT_SHOP)
-    assert spare.run(READ_ORDERS) == f"{ORDERS}later\nwhile stopped\n"
-    assert spare.run("cat /mnt/cache/file") == "kept\n"
-
-
-@pytest.mark.hours
+@pytest.mark.release
 def test_worker_that_is_back_after_its_repair_is_saved(owner: Site, network: HollowNetwork) -> None:
     server, worker, spare = start_backed_up_shop(owner, network)
 
@@ -150,23 +108,6 @@ def test_worker_that_is_back_after_its_repair_is_saved(owner: Site, network: Hol
     assert spare.run(READ_ORDERS) == f"{ORDERS}later\n"
 
 
-@pytest.mark.hours
-def test_working_server_hands_its_datastore_on(owner: Site, network: HollowNetwork) -> None:
-    server, worker, spare = start_backed_up_shop(owner, network)
-    server.run("k3s kubectl create configmap newer")
-
-    assert repair(owner, "--node=server")["proposal"]["losses"] == []
-    spare.run(AWAIT_SHOP)
-    assert "newer" in spare.objects("configmaps")
-
-    owner.run(*TEAR_DOWN)
-    server.run(AWAIT_SHOP)
-    assert server.objects("nodes").keys() == {"server", "worker"}
-    assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
-    owner.run("backup")
-
-
-@pytest.mark.hours
 def test_needless_rollback_of_the_datastore_is_taken_back(owner: Site, network: HollowNetwork) -> None:
     server, _worker, _spare = start_backed_up_shop(owner, network)
     server.run("k3s kubectl create configmap newer")

@@ -30,8 +30,8 @@ __all__ = ["shop_files"]
 _SOURCES = {"shop": "shop", "blog": "blog", "store": "shop"}
 _NAMES = ("shop", "blog", "other")
 _FEW = 3
-"""CI runs the same histories each time."""
-_MANY = int(os.environ.get("DRKIT_HISTORIES", "50"))
+"""These are the same histories each time. Any other number draws new ones."""
+_HISTORIES = int(os.environ.get("DRKIT_HISTORIES", _FEW))
 _SECONDS_PER_HISTORY = 60
 _PICK = st.integers(0, 5)
 
@@ -286,20 +286,15 @@ class RecoveryModel(RuleBasedStateMachine):
             self.check_restore(self.moments[-1], None)
 
 
-@pytest.mark.parametrize(
-    "histories",
-    [
-        pytest.param(_FEW, marks=pytest.mark.hours, id="few"),
-        pytest.param(_MANY, marks=[pytest.mark.release, pytest.mark.timeout(_MANY * _SECONDS_PER_HISTORY)], id="many"),
-    ],
-)
+@pytest.mark.hours
+@pytest.mark.timeout(900 + _HISTORIES * _SECONDS_PER_HISTORY)
 def test_a_restore_has_the_rows_of_its_time_or_refuses(
-    histories: int, lab_directory: Path, shop_files: Path, monkeypatch: pytest.MonkeyPatch
+    lab_directory: Path, shop_files: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(base_backups, "BASE_INTERVAL", timedelta())
     monkeypatch.setattr(spool, "MERGE_BATCHES", 2)
     # Shrinking would take hours, and a history is short enough to read.
     options = settings(
-        max_examples=histories, stateful_step_count=10, phases=[Phase.generate], derandomize=histories == _FEW
+        max_examples=_HISTORIES, stateful_step_count=10, phases=[Phase.generate], derandomize=_HISTORIES == _FEW
     )
     run_state_machine_as_test(lambda: RecoveryModel(lab_directory, shop_files), settings=options)  # type: ignore[arg-type]

@@ -17,7 +17,7 @@ from tests.support.site import Site, finish
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 
 def test_servers_are_removed_after_ctrl_c_and_after_a_damaged_backup(owner: Site, network: HollowNetwork) -> None:

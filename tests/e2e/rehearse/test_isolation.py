@@ -13,6 +13,7 @@ import pytest
 from drkit.config.loader import update_config
 from drkit.target.isolation.machines import DIRECTORY
 from drkit.target.isolation.sentry.settings import RECORD_FILE
+from tests.support.draws import draw
 from tests.support.hollow.host_programs import install
 from tests.support.hollow.node_agent import SANDBOX_ANNOTATION, STARTED_PODS
 from tests.support.hollow.owner import init, network, owner
@@ -77,9 +78,7 @@ def protect(owner: Site, network: HollowNetwork, settings: dict[str, Any]) -> tu
     return live, spare
 
 
-@pytest.mark.parametrize(
-    ("mode", "backend"), [("etcd", "vxlan"), pytest.param("manifests", "none", marks=pytest.mark.release)]
-)
+@pytest.mark.parametrize(("mode", "backend"), draw([("etcd", "vxlan"), ("manifests", "none")], 1))
 def test_workloads_start_after_the_proof_and_reach_nothing(
     owner: Site, network: HollowNetwork, listener: socket.socket, mode: str, backend: str
 ) -> None:
@@ -104,6 +103,7 @@ def test_workloads_start_after_the_proof_and_reach_nothing(
     assert "isolation-test" not in started[started.index("default_web") :]
 
 
+@pytest.mark.release
 def test_nothing_starts_if_the_rules_are_lost(owner: Site, network: HollowNetwork, listener: socket.socket) -> None:
     live, spare = protect(owner, network, {})
     flush = f"[Service]\nExecStartPost=sh {DIRECTORY}/sentry unload\n"

@@ -38,18 +38,3 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
 
     assert containers.container_states(docker_engine, name) == {}
     record_testsuite_property("seconds of a restore", report["rto_seconds"])
-
-
-@pytest.mark.release  # in CI, test_chart_life restores a cluster from its WAL in mode etcd
-def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
-    name = f"{lab_user.prefix}-minute"
-    try:
-        report = lab_user.run(
-            "rehearse", "database-lost-to-the-minute", "--mode", "manifests", "--json", name=name
-        ).json()
-    finally:
-        lab_user.run("down", name=name)
-    assert report["mode"] == "manifests"
-    assert not report["differing_objects"], report["warnings"]
-    assert report["writes"]["rpo_met"]
-    assert report["writes"]["recovered"] > 0

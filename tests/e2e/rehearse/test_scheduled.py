@@ -44,7 +44,7 @@ from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
 JOB = ("setup", "schedule", "once", "rehearsal", "--json")
 CONFIG = ".config/drkit/drkit.yaml"

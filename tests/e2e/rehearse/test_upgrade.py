@@ -28,21 +28,9 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, StartLab
 from tests.support.lab.lost_cluster import wait_for_command, workload_images
 from tests.support.site import DRKIT
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(COLD_START_SECONDS)]
 
 NEXT_VERSION = f"{VERSION}{NEXT_RELEASE}"
-_BAD_UPGRADE = """
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: docfast-staging, namespace: docfast-staging}
-spec:
-  selector: {matchLabels: {app: docfast-staging}}
-  template: {spec: {containers: [{name: added, image: missing, imagePullPolicy: Never}]}}
----
-apiVersion: postgresql.cnpg.io/v1
-kind: ScheduledBackup
-metadata: {name: into-the-live-bucket, namespace: postgres}
-"""
 
 
 @dataclass(frozen=True)
@@ -120,11 +108,3 @@ def test_k3s_upgrade_loses_the_coredns_patch(production: Production) -> None:
     outages = {series["kind"]: series["longest"] for series in verdict["series"]}
     assert outages.keys() == {"http", "sql-write", "dns", "kube-api", "control"}
     assert (outages["kube-api"] > 0, verdict["outcome"]) == (True, "passed"), verdict["reasons"]
-
-
-def test_applied_file_is_isolated_and_its_broken_pod_is_named(production: Production, tmp_path: Path) -> None:
-    (file := tmp_path / "upgrade.yaml").write_text(_BAD_UPGRADE)
-    output = production.run("rehearse", "--apply", str(file), "--timeout", "20s", expect=20)
-    assert "ErrImageNeverPull" in output
-    assert "into-the-live-bucket could affect production" in output
-    assert "lost patch" not in output

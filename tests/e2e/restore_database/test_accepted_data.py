@@ -17,7 +17,7 @@ from tests.support.kube.database_servers import PASSWORD, bson, mongo_server, re
 from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 AWKWARD = """
 CREATE DATABASE app; USE app; SET GLOBAL log_bin_trust_function_creators = 1, SESSION innodb_strict_mode = 0;

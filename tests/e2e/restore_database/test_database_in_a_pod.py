@@ -29,6 +29,7 @@ from drkit.config.loader import load_config, update_config
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit_lab.postgres import LabPostgres
 from tests.support import ROOT
+from tests.support.draws import draw
 from tests.support.hollow.admin import drkit
 from tests.support.hollow.first_setup import INIT, add_claim, cluster, store_recovery_key
 from tests.support.kube.command_pod import CommandPod, command_pod
@@ -190,6 +191,7 @@ def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
     cluster.api.patch(LEASE, {"spec": {"leaseDurationSeconds": 1}})  # the next undo would wait for a minute
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("image", ["postgres"])
 def test_password_goes_back_with_its_secret(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
@@ -231,6 +233,7 @@ def test_password_goes_back_with_its_secret(
     assert run_psql(pod, "table added", database="later", password="rotated") == "1"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("image", ["postgres"])
 def test_init_turns_on_wal_archiving_and_an_undo_goes_to_any_second(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
@@ -258,7 +261,8 @@ def test_init_turns_on_wal_archiving_and_an_undo_goes_to_any_second(
     drkit("setup", "schedule", "wal-lag")
 
 
-@pytest.mark.parametrize("image", ["mariadb", pytest.param("mysql", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("image", draw(["mariadb", "mysql"], 1))
 def test_added_databases_are_deleted_if_a_dump_can_save_them(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,7 +288,8 @@ def test_added_databases_are_deleted_if_a_dump_can_save_them(
     assert sql("use blank; select n from `shop.``ä`.added") == "1"
 
 
-@pytest.mark.parametrize("replica_set", [False, True])
+@pytest.mark.release
+@pytest.mark.parametrize("replica_set", draw([False, True], 1))
 def test_mongodb_goes_back_with_its_users(
     cluster: Plane, pod: CommandPod, replica_set: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -337,7 +342,8 @@ def test_mongodb_goes_back_with_its_users(
         run("metrics", "rotated", listIndexes="load")
 
 
-@pytest.mark.parametrize("is_mounted", [False, True])
+@pytest.mark.release
+@pytest.mark.parametrize("is_mounted", draw([False, True], 1))
 def test_redis_accepts_the_earlier_password_without_a_restart(
     cluster: Plane, pod: CommandPod, is_mounted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -370,7 +376,7 @@ def test_redis_accepts_the_earlier_password_without_a_restart(
         assert pod.run(*cli, "-a", "rotated", "-n", "3", "get", "added") == "1"
 
 
-@pytest.mark.parametrize("image", ["postgres", "mariadb"])
+@pytest.mark.parametrize("image", draw(["postgres", "mariadb"], 1))
 def test_init_undo_and_a_killed_undo(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -402,6 +408,7 @@ def test_init_undo_and_a_killed_undo(
     drkit("status")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("image", ["postgres"])
 def test_refill_brings_the_generated_password_back(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch

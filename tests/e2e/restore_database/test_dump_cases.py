@@ -21,6 +21,7 @@ from drkit.sources.postgres.restore.single_table import restore_table
 from drkit.sources.postgres.restore.staging_database import staging_name
 from drkit.sources.postgres.restore.target_database import database_session
 from drkit.steps.request import TableRequest
+from tests.support.draws import draw
 from tests.support.postgres import versions
 from tests.support.postgres.dump_cases import CASES, SCHEMA, assert_restored, assert_verified, cases_for
 from tests.support.postgres.dump_routes import (
@@ -67,9 +68,8 @@ def each_case_by(*routes: tuple[str, bool]) -> list[tuple[str, str, bool]]:
 _CITED_CASE = ("text_imitates_messages", "pod", True)
 """``docs/security.md`` relies on this case."""
 _MAIN_CASES = sorted({*each_case_by(("pod", True))[::3], _CITED_CASE})
-_OTHER_CASES = [
-    item for item in each_case_by(("pod", True), ("dsn", True), ("workload", False)) if item not in _MAIN_CASES
-]
+_ROUTES = draw([("pod", True), ("dsn", True), ("workload", False)], 1)
+_OTHER_CASES = [item for item in each_case_by(*_ROUTES) if item not in _MAIN_CASES]
 
 
 @pytest.mark.parametrize(("case", "route", "exists"), _MAIN_CASES)

@@ -12,7 +12,7 @@ from drkit.sources.postgres import dump, system_catalog
 from drkit.sources.postgres.client.programs import describe_outdated_dump
 from tests.support.postgres.dump_routes import ROUTES, CaseServer, assert_reported, back_up, start_server
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 OWNER_CODE = "create function one() returns int language sql as 'select 1'"
 
@@ -38,7 +38,6 @@ def create_tables(server: CaseServer, count: int, script: str) -> None:
         server.sql("set role shop;" + "".join(tables))
 
 
-@pytest.mark.hours
 @pytest.mark.timeout(1800)
 def test_ten_thousand_tables_with_default_settings(source: CaseServer, target: CaseServer) -> None:
     create_tables(source, 10_000, OWNER_CODE)
@@ -49,7 +48,6 @@ def test_ten_thousand_tables_with_default_settings(source: CaseServer, target: C
     assert target.sql("select count(*) from pg_tables where tableowner = 'shop'") == [(10_000,)]
 
 
-@pytest.mark.hours
 def test_tables_that_fit_into_the_lock_table_only_once(lab_directory: Path) -> None:
     with start_server(lab_directory, max_locks_per_transaction="10", max_connections="60") as server:
         create_tables(server, 900, "")

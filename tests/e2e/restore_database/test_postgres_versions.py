@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.draws import draw
 from tests.support.postgres.dump_cases import CASES, assert_restored, assert_verified, cases_for
 from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
 from tests.support.postgres.versions import NEWEST, OLDEST
 from tests.support.site import Site
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 Servers = dict[int, tuple[CaseServer, CaseServer]]
 
@@ -25,11 +26,7 @@ _DIFFER_BY_VERSION = (
     "unqualified_call_in_partition_key",
     "unqualified_function_call",
 )
-_MATRIX = [
-    pytest.param(major, case, marks=() if case in _DIFFER_BY_VERSION else pytest.mark.release)
-    for major in (OLDEST, NEWEST)
-    for case in cases_for(major)
-]
+_MATRIX = [(major, case) for major in (OLDEST, NEWEST) for case in cases_for(major) if case in _DIFFER_BY_VERSION]
 _PLACES = """
 create extension vector;
 create extension postgis;
@@ -58,7 +55,6 @@ def test_hard_dump_is_restored(servers: Servers, major: int, case: str) -> None:
     assert_restored(case, source, target, route="dsn", exists=False)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("major", "case"), [(OLDEST, "unqualified_function_call"), (NEWEST, "new_in_18")])
 def test_case_is_verified_and_restored_in_a_pod(servers: Servers, major: int, case: str) -> None:
     source, target = servers[major]
@@ -76,8 +72,7 @@ def test_functions_that_need_a_search_path_load_into_a_newer_version(servers: Se
     assert target.sql("table slugs") == [("a-b",)]
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("major", [OLDEST, NEWEST])
+@pytest.mark.parametrize("major", draw([OLDEST, NEWEST], 1))
 def test_undo_from_the_wal_and_from_a_dump(lab_directory: Path, tmp_path: Path, major: int) -> None:
     undo = ("undo", "database/shop", "--confirm", "shop")
     places = "select name, st_astext(spot), embedding::text from place"

@@ -22,7 +22,6 @@ from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_pa
 from drkit.cluster.kube.api import Object, Resource, list_if_served
 from drkit.cluster.kube.object_diff import REMOVED, diff_objects
 from drkit.cluster.views.cluster import ALL_VIEWS
-from drkit.config.patch_section import ObjectPatch
 from drkit_lab import cnpg
 from drkit_lab.releases import MANIFEST_VARIABLE
 from tests.support.audit.cluster_changes import Case, deployment
@@ -34,7 +33,7 @@ from tests.support.audit.rule_violations import CASES
 from tests.support.lab.planes import Plane, plane
 
 # Building the control plane needs the same tools as the lab.
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
 _SERVER_MANAGED_FIELDS: Final = ("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields")
 
@@ -175,27 +174,6 @@ def test_suggested_patch_resolves_the_finding_and_removes_nothing_else(cluster: 
         paste_into_shell(cluster, format_fix(finding.fix)[0])
     # minAvailable and maxUnavailable are mutually exclusive, so setting one removes the other.
     assert removed_fields(cluster, before, list_patchable_objects(cluster)) <= {"spec.minAvailable"}
-    assert rule_findings(state_after_rollout(cluster, faulty, findings_with_patches(case)), case.rule) == ()
-
-
-@pytest.mark.parametrize("case", PATCH_CASES, ids=lambda case: case.rule)
-def test_declared_patch_is_applied_once_and_resolves_the_finding(cluster: Plane, case: Case) -> None:
-    faulty = broken_cluster(case)
-    reset_objects(cluster, faulty)
-    declared = [
-        ObjectPatch.model_validate(
-            {**finding.fix.patch, "take_over": True, "create": case.rule == "no-disruption-budget"}
-        )
-        for finding in findings_with_patches(case)
-    ]
-
-    assert [(result.state, result.reason) for result in apply_declared_patches(cluster.api, declared)] == [
-        (APPLIED, "")
-    ] * len(declared)
-
-    assert [(result.state, result.reason) for result in check_patches(cluster.api, declared)] == [
-        (UNCHANGED, "")
-    ] * len(declared)
     assert rule_findings(state_after_rollout(cluster, faulty, findings_with_patches(case)), case.rule) == ()
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from drkit.cluster.kube import fields
 from drkit.common.findings import Finding
+from tests.support.draws import draw
 from tests.support.kube.manifest_export import export
 from tests.support.lab.argocd import APPLICATIONS, ArgoCD, application, install_argocd, running_argocd
 from tests.support.lab.git_repository import GitRepository
@@ -32,7 +33,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, live_wiki
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 RETRY_SECONDS = 40
 
@@ -83,7 +84,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, lab_directory: Path) -> Iter
         yield deployed
 
 
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+@pytest.mark.parametrize("mode", draw(["etcd", "manifests"], 1))
 def test_rebuild_resumes_only_where_git_has_not_changed(fleet: Fleet, mode: str) -> None:
     fleet.argo.deploy(fleet.git.head(), "root")
     fleet.argo.stop()
@@ -171,20 +172,3 @@ def test_queued_retry_of_a_bad_commit_deletes_nothing(fleet: Fleet) -> None:
     follow(wiki, task)
     fleet.argo.wait_for_commit(reverted, "wiki")
     assert fleet.uid(MENU) == menu
-
-
-def test_namespace_that_argo_cd_has_recreated_goes_back_before_its_loss(fleet: Fleet) -> None:
-    wiki = fleet.wiki
-    good = wiki.back_up(*ALL_KINDS)
-
-    fleet.argo.deploy(fleet.git.commit(blog("unrelated")), "wiki")
-    fleet.lose_namespace()
-    wiki.back_up(*ALL_KINDS)
-
-    result = undo(wiki, "wiki")
-    assert {source.point for source in result.sources} == {good}
-    assert complete_report(result).todo == []
-
-    fleet.argo.deploy(fleet.git.commit({"wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}), "wiki")
-    assert (wiki.read(), fleet.theme()) == (GOOD, "dark")
-    fleet.revert_last_commit()

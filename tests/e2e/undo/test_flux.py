@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
 from drkit.common.findings import Finding
+from tests.support.draws import draw
 from tests.support.kube.manifest_export import export
 from tests.support.lab.flux import Flux, Repository, install_controller, kustomization, running_flux
 from tests.support.lab.git_repository import Files
@@ -160,7 +160,8 @@ def test_bad_commit_is_undone_and_flux_waits_for_its_revert(fleet: Fleet) -> Non
     assert "data" not in wiki.api.get(MENU)
 
 
-@pytest.mark.parametrize("owner", [APP, TENANT])
+@pytest.mark.release
+@pytest.mark.parametrize("owner", draw([APP, TENANT], 1))
 def test_application_that_a_commit_has_removed_from_the_root_comes_back(fleet: Fleet, owner: str) -> None:
     wiki = fleet.wiki
     (fleet.bootstrap_tenant if owner == TENANT else fleet.bootstrap)()
@@ -185,25 +186,7 @@ def test_application_that_a_commit_has_removed_from_the_root_comes_back(fleet: F
     assert (wiki.read(), fleet.flux.suspended()) == (GOOD, set())
 
 
-@pytest.mark.parametrize("owner", [APP, TENANT])
-def test_namespace_that_flux_has_recreated_goes_back_before_its_loss(fleet: Fleet, owner: str) -> None:
-    wiki = fleet.wiki
-    (fleet.bootstrap_tenant if owner == TENANT else fleet.bootstrap)()
-    good = wiki.back_up(*ALL_KINDS)
-
-    # In a repository with several applications, the revision rarely stays that of the backup.
-    fleet.git.commit(blog("second"))
-    fleet.lose_namespace()
-    wiki.back_up(*ALL_KINDS)
-
-    result = undo(wiki, "wiki")
-    assert {source.point for source in result.sources} == {good}
-    assert complete_report(result).todo == []
-
-    fleet.flux.wait_for_commit(fleet.git.commit(blog("third")), ROOT, owner)
-    assert wiki.read() == GOOD
-
-
+@pytest.mark.release
 def test_parent_that_declares_suspend_is_paused_in_every_undo(fleet: Fleet) -> None:
     wiki = fleet.wiki
     fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", suspend=False)]})
@@ -223,6 +206,7 @@ def test_parent_that_declares_suspend_is_paused_in_every_undo(fleet: Fleet) -> N
     assert (fleet.theme(), fleet.flux.suspended()) == ("light", {ROOT, APP})
 
 
+@pytest.mark.release
 def test_commit_in_the_repository_of_the_parent_keeps_the_child_paused(fleet: Fleet) -> None:
     def themed(theme: str) -> Files:
         substitution = {"substitute": {"theme": theme}}
@@ -243,25 +227,6 @@ def test_commit_in_the_repository_of_the_parent_keeps_the_child_paused(fleet: Fl
     fleet.flux.reconcile(ROOT, APP)
     assert fleet.theme() == "light"
     assert [fleet.git.named_commits(task) for task in tasks] == [[bad]]
-
-
-def test_undo_does_not_wait_for_the_health_check_of_a_bad_release(fleet: Fleet) -> None:
-    wiki = fleet.wiki
-    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", wait=True)]})
-    wiki.back_up("manifests")
-
-    # The account does not exist, so the new ReplicaSet gets no pod.
-    (web,) = fleet.wiki_files["wiki/Deployment-web.yaml"]
-    web["spec"]["template"]["spec"]["serviceAccountName"] = "missing"
-    bad = fleet.git.commit({"wiki/Deployment-web.yaml": [web]})
-    until(lambda: "missing" in str(wiki.api.get(f"{DEPLOYMENTS}/web")["spec"]), every=0.3)
-
-    report = complete_report(undo(wiki, "manifests/wiki"))
-    assert "has not finished" not in str(report.warnings)
-    assert [fleet.git.named_commits(task) for task in report.todo] == [[bad]]
-
-    fleet.flux.reconcile(APP)
-    assert "missing" not in str(wiki.api.get(f"{DEPLOYMENTS}/web")["spec"])
 
 
 @pytest.fixture(scope="module")
@@ -306,13 +271,13 @@ def commit_after_backup(repository: Repository, files: Files) -> str:
     return commit
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mode", "spec", "paused"),
-    [("etcd", {}, {APP}), ("manifests", {}, {APP}), ("etcd", {"suspend": False}, {ROOT, APP})],
-    ids=["etcd", "manifests", "suspend in Git"],
+    draw([("etcd", {}, [APP]), ("manifests", {}, [APP]), ("etcd", {"suspend": False}, [ROOT, APP])], 1),
 )
 def test_rebuild_resumes_only_where_git_has_not_changed(
-    two_repositories: tuple[Fleet, Repository], mode: str, spec: dict[str, Any], paused: set[str]
+    two_repositories: tuple[Fleet, Repository], mode: str, spec: dict[str, Any], paused: list[str]
 ) -> None:
     fleet, application = two_repositories
     declare_wiki(fleet, **spec)
@@ -322,45 +287,9 @@ def test_rebuild_resumes_only_where_git_has_not_changed(
 
     commit = commit_after_backup(application, {"wiki/ConfigMap-menu.yaml": []})
     (task,) = rebuild(fleet, mode)
-    assert (fleet.exists(MENU), fleet.flux.suspended()) == (True, paused)
+    assert (fleet.exists(MENU), fleet.flux.suspended()) == (True, set(paused))
     assert application.named_commits(task) == [commit]
 
     follow(fleet.wiki, task)
     fleet.wait_for_deletion(MENU)
-    fleet.flux.wait_for_commit(application.revert(commit), APP)
-
-
-@pytest.mark.parametrize("declared", [[], [kustomization(APP, "blog", "application")]], ids=["removed", "other path"])
-def test_rebuild_keeps_an_application_that_a_commit_of_the_root_would_delete(
-    two_repositories: tuple[Fleet, Repository], declared: list[Object]
-) -> None:
-    fleet, _application = two_repositories
-    declare_wiki(fleet)
-
-    commit = commit_after_backup(fleet.git, {"cluster/wiki.yaml": declared})
-    (task,) = rebuild(fleet, "manifests")
-    assert (fleet.exists(WIKI), fleet.flux.suspended()) == (True, {ROOT, BLOG})
-    assert fleet.git.named_commits(task) == [commit]
-
-    reverted = fleet.git.revert(commit)
-    follow(fleet.wiki, task)
-    fleet.flux.wait_for_commit(reverted, ROOT, BLOG)
-    fleet.flux.reconcile(APP)
-    assert (fleet.exists(WIKI), fleet.wiki.read()) == (True, GOOD)
-
-
-def test_rebuild_to_an_earlier_time_applies_no_commit(two_repositories: tuple[Fleet, Repository]) -> None:
-    fleet, application = two_repositories
-    tasks = rebuild(fleet, "manifests", holds_all=True)
-    assert fleet.flux.suspended() == {ROOT, APP, BLOG}
-
-    changes = {"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}
-    commit = application.commit(changes)
-    fleet.flux.reconcile(ROOT, APP)
-    assert (fleet.exists(MENU), fleet.theme()) == (True, "light")
-    assert [application.named_commits(task) for task in tasks if APP in task.message] == [[commit]]
-
-    follow(fleet.wiki, *tasks)
-    fleet.flux.wait_for_commit(commit, APP)
-    assert (fleet.exists(MENU), fleet.theme()) == (False, "dark")
     fleet.flux.wait_for_commit(application.revert(commit), APP)

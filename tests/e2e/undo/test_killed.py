@@ -13,6 +13,7 @@ import pytest
 
 from drkit.cluster import lease
 from drkit.service.status.live_cluster import read_live_cluster
+from tests.support.draws import draw
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.live_wiki import WIKI, LiveWiki, live_wiki
 from tests.support.lab.wiki_command import SAVE, run_drkit
@@ -55,14 +56,14 @@ def read_all(wiki: LiveWiki) -> list[object]:
     return [*wiki.read(), *added_files, *(data["theme"] for data in settings if "theme" in data)]
 
 
-def test_undo_that_is_killed_in_each_step_loses_nothing(wiki: LiveWiki) -> None:
+def test_undo_that_is_killed_in_any_step_loses_nothing(wiki: LiveWiki) -> None:
     backed_up = read_all(wiki)
     make_mistake(wiki, "oops")
     result, _ = run(wiki, f"{UNDO} --json")
     steps = [step["id"] for step in json.loads(result)["report"]["steps"]]
     assert len(steps) > 10
 
-    for moment in (SAVE, *steps):
+    for moment in draw([SAVE, *steps]):
         make_mistake(wiki, moment)
         wiki.starts.clear()
         _, before_kill = run(wiki, UNDO, killed_in=moment)

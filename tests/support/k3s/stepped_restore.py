@@ -52,8 +52,6 @@ from tests.support.k3s.nodes import Node
 from tests.support.streams import read
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
-DATABASE = "db.example"
-"""The host of an external database that the test workload refers to."""
 INSTALLER = Path(__file__).with_name("install.sh")
 _READY_SECONDS = 240.0
 _HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key"

@@ -72,17 +72,6 @@ class DeployedWiki:
     def theme(self) -> str:
         return fields.text(self.wiki.api.get(SETTINGS), "data", "theme")
 
-    def lose_namespace(self) -> None:
-        """Delete the namespace, and wait until the wiki runs again without its data."""
-        lost = self.uid(WIKI)
-        self.wiki.api.delete(WIKI)
-        until(lambda: self.uid(WIKI) not in {lost, ""}, DELETION_SECONDS, every=0.3)
-
-        self.wiki.wait_for_pods()
-        until(lambda: not self.wiki.page.exists())
-        self.wiki.page.parent.mkdir()
-        self.wiki.write("empty")
-
 
 def complete_report(result: UndoResult) -> RestoreReport:
     assert result.report

@@ -8,117 +8,25 @@ import subprocess
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import containers, running
+from drkit_lab import running
 from drkit_lab.generated_files import LabFiles
 from drkit_lab.topology import LabTopology
 from drkit_lab.workload import artifacts
 from drkit_lab.workload.deploy import prepare_images
-from tests.support.lab.lab_commands import kubectl, run_ssh
-from tests.support.site import PASSPHRASE, CommandResult, Site, finish
-from tests.support.waiting import until
+from tests.support.site import CommandResult, finish
 
 Lab = dict[str, Any]
 NAMESPACE = "postgres"
 CLUSTER = "main-db"
 DATABASE = f"{NAMESPACE}/{CLUSTER}"
-CUSTOM_ROLE = (
-    "alter role docfast createdb; alter role docfast set statement_timeout = '77s'; grant pg_monitor to docfast"
-)
-BULK = "create table bulk as select g, repeat(md5(g::text), 12) as t from generate_series(1, 400000) g"
-"""Enough rows to keep a load running for several seconds, so that a test can interfere."""
 RESTORE_SECONDS = 900.0
-DECLARED_PERIOD = 7
-PATCHES = f"""
-patches:
-- apiVersion: apps/v1
-  kind: Deployment
-  metadata: {{namespace: kube-system, name: coredns}}
-  spec:
-    template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}
-"""
-"""A patch declared only at restore time. Neither the backup nor k3s's own CoreDNS has this value."""
 SPARES = ("spare-1", "spare-2")
-
-
-@dataclass(frozen=True)
-class LostCluster:
-    """A destroyed cluster of one server and one agent, and the site that holds its backup.
-
-    Attributes:
-        documents: the application's documents at backup time, by key.
-    """
-
-    lab: Lab
-    site: Site
-    engine: DockerClient
-    topology: LabTopology
-    documents: dict[str, str]
-
-    @contextmanager
-    def spares(self) -> Iterator[None]:
-        """Create two machines and configure them as the target ``spare``."""
-        with spare_machines(self.engine, self.topology, self.lab, self.site.path / "spare_hosts") as addresses:
-            self.site.config.write_text(render_config(self.lab, addresses) + PATCHES)
-            yield
-
-    def is_patched(self) -> bool:
-        """Return whether CoreDNS has the declared patch."""
-        path = "jsonpath={.spec.template.spec.containers[0].readinessProbe.periodSeconds}"
-        return self.kubectl("get", "deployment", "coredns", "-n", "kube-system", "-o", path).out == str(DECLARED_PERIOD)
-
-    def power_cycle(self, name: str) -> None:
-        container = running.find_member(self.engine, self.topology, name)
-        assert container is not None
-        running.cut_power(container)
-        running.power_on(container)
-
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """Start ``drkit restore`` to the spare machines."""
-        return self.site.start("restore", "--to", "spare", *arguments)
-
-    def restore(self, *arguments: str) -> dict[str, Any]:
-        """Run a restore that must succeed and return its report."""
-        result = wait_for_command(self.start("--json", *arguments))
-        assert result.status == 0, f"{arguments}: {result.status}\n{result.out}\n{result.err}"
-        report: dict[str, Any] = result.json()
-        return report
-
-    def has_started(self, step: str) -> bool:
-        """Return whether the unfinished restore has started ``step``."""
-        journals = sorted((self.site.path / "state/drkit/restores/spare").glob("*.jsonl"))
-        lines = journals[-1].read_text(errors="replace").splitlines() if journals else []
-        finished = any('"status":"finished"' in line for line in lines)
-        return not finished and any(f'"step":"{step}","status":"started"' in line for line in lines)
-
-    def address(self, number: int = 0) -> str:
-        """Return the address of a spare machine."""
-        return (self.site.path / "spare_hosts").read_text().splitlines()[number].split()[0]
-
-    def kubectl(self, *words: str) -> CommandResult:
-        """Run kubectl on the first new server."""
-        return self._run_on_server("k3s", "kubectl", *words)
-
-    def _run_on_server(self, *words: str) -> CommandResult:
-        hosts = str(self.site.path / "spare_hosts")
-        return run_ssh(self.lab["ssh"]["key"], hosts, f"root@{self.address()}", *words)
-
-    def items(self, kind: str, *words: str) -> list[dict[str, Any]]:
-        """Return all objects of a kind in the new cluster."""
-        result = self.kubectl("get", kind, "-A", "-o", "json", "--request-timeout=5s", *words)
-        return list(result.json()["items"]) if result.status == 0 else []
-
-    def fetch_document(self, key: str) -> str:
-        return request_document(self.address(1), f"docfast.{self.lab['dns']['zone']}", key)
-
-    def serves_all_documents(self) -> bool:
-        return all(self.fetch_document(key) == f"{text}\n" for key, text in self.documents.items())
 
 
 @contextmanager
@@ -209,35 +117,3 @@ def render_config(lab: Lab, spares: list[str]) -> str:
         )
 
     return "\n".join([*lines, ""])
-
-
-def back_up_and_destroy(lab: Lab, site: Site, engine: DockerClient) -> LostCluster:
-    """Add data to the sample workload, back up the cluster and destroy its nodes."""
-    (site.path / "passphrase").write_text(PASSPHRASE + "\n")
-    site.config.write_text(render_config(lab, []))
-
-    host = f"docfast.{lab['dns']['zone']}"
-    address = lab["load_balancer"]["address"]
-    documents = {uuid.uuid4().hex: f"document {number}" for number in range(20)}
-    for key, text in documents.items():
-        until(lambda key=key, text=text: request_document(address, host, key, text).strip() == key, 60, 0.5)  # type: ignore[misc]
-
-    psql = ("psql", "-U", "postgres", "-d", "docfast", "-c", BULK, "-c", CUSTOM_ROLE)
-    result = kubectl(lab, "exec", "-n", NAMESPACE, f"{CLUSTER}-1", "-c", "postgres", "--", *psql)
-    assert result.status == 0, result
-
-    image = kubectl(lab, "get", "deployment/docfast", "-n", "docfast", "-o", "jsonpath={..image}").out.split()[0]
-    cron_options = ("--image", image, "--schedule", "* * * * *", "--", "true")
-    result = kubectl(lab, "create", "cronjob", "often", "-n", "docfast", *cron_options)
-    assert result.status == 0, result
-
-    backup = wait_for_command(site.start("backup", "--json"))
-    assert backup.status == 0, f"{backup.out}\n{backup.err}"
-
-    topology = running.require_lab(engine, lab["name"])
-    for node in topology.nodes:
-        container = containers.find_container(engine, node.name)
-        assert container is not None
-        container.remove(force=True, v=True)
-
-    return LostCluster(lab, site, engine, topology, documents)

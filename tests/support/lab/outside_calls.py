@@ -16,10 +16,8 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any
 
-from drkit.target.isolation.machines import DIRECTORY
 from drkit.target.providers.hetzner.project import read_project
 from drkit_lab.ports import free_port
-from drkit_lab.topology import docker_name
 from tests.support.lab.world import World
 from tests.support.waiting import until
 
@@ -100,16 +98,6 @@ class OutsideCalls:
         assert not strangers, f"packets of the rehearsal have arrived from {strangers}"
         assert self._objects() == objects
         assert resources.items() <= self._provider_resources().items()
-
-    def remove_rules(self) -> None:
-        """Turn the isolation of a running rehearsal off."""
-        for name in self._rehearsal_servers():
-            _run_in(docker_name(self.world.lab["name"], name), "sh", f"{DIRECTORY}/sentry", "unload")
-
-    def wait_for_leak(self) -> None:
-        """Wait until every kind of call has arrived from the running rehearsal."""
-        addresses = set(self._rehearsal_servers().values())
-        until(lambda: self._has_all_calls_from(addresses), _SECONDS, 1)
 
     def _call_database(self) -> None:
         for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import platform
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from docker.models.containers import Container
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import containers, docker_engine, generated_files, lifecycle, packages, running
+from drkit_lab import containers, docker_engine, generated_files, lifecycle
 from drkit_lab.generated_files import K3S_CONFIG, TOKEN, ContainerFile, LabFiles
-from drkit_lab.image_recipes import DEBIAN_SUITE, StaticImage, write_image_archive
+from drkit_lab.image_recipes import StaticImage, write_image_archive
 from drkit_lab.k3s.standin_build import GoModule, compile_module
 from drkit_lab.topology import ContainerRole
 from tests.support import ROOT
-from tests.support.lab.small_clusters import SmallCluster, find_container
+from tests.support.lab.small_clusters import SmallCluster
 
 _MODULES = ROOT / "tests/support/lab/modules"
 FLANNEL = GoModule(
@@ -141,33 +139,3 @@ def ssh_addresses(cluster: SmallCluster) -> list[str]:
     """Return the lines of ``cluster`` in drkit.yaml for nodes whose own addresses are inside a VPN."""
     hosts = [{"name": node.member, "address": node.address} for node in cluster.topology.nodes]
     return [f"servers: {json.dumps(hosts[:1])}", f"agents: {json.dumps(hosts[1:])}"]
-
-
-def provide_wireguard(host: Container) -> None:
-    """Install the implementation that wg-quick falls back to if the kernel has none."""
-    run_in(host, "lab-make-mutable")  # wireguard-tools come from apt
-    files = packages.ensure_debian_files("wireguard-go", ["wireguard-go"], DEBIAN_SUITE)
-    containers.upload_file(host, "/usr/bin/wireguard-go", files / "usr/bin/wireguard-go")
-    run_in(host, f"chmod 755 /usr/bin/wireguard-go && {CREATE_TUN}")
-
-
-def start_mesh(cluster: SmallCluster, names: Sequence[str]) -> dict[str, str]:
-    """Connect the hosts with wg-quick, and return their addresses in the tunnel."""
-    hosts = {name: find_container(cluster, name) for name in names}
-    keys = {name: X25519PrivateKey.generate() for name in names}
-    inside = {name: f"10.8.0.{number}" for number, name in enumerate(names, 1)}
-
-    for name, host in hosts.items():
-        private = base64.b64encode(keys[name].private_bytes_raw()).decode()
-        text = f"[Interface]\nAddress = {inside[name]}/24\nListenPort = 51820\nPrivateKey = {private}\n"
-        for peer in hosts.keys() - {name}:
-            public = base64.b64encode(keys[peer].public_key().public_bytes_raw()).decode()
-            endpoint = running.container_address(hosts[peer], cluster.topology)
-            text += f"[Peer]\nPublicKey = {public}\nAllowedIPs = {inside[peer]}/32\nEndpoint = {endpoint}:51820\n"
-
-        provide_wireguard(host)
-        containers.write_files(host, [ContainerFile("/etc/wireguard/wg0.conf", text, 0o600)])
-        run_in(host, "apt-get -q update && apt-get -q -y install --no-install-recommends wireguard-tools")
-        run_in(host, "systemctl enable --now wg-quick@wg0")
-
-    return inside

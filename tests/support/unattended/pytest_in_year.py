@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.support.year.clock import move_clock
+from tests.support.unattended.clock import move_clock
 
 if __name__ == "__main__":
     _, year, *arguments = sys.argv

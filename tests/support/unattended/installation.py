@@ -34,13 +34,12 @@ from tests.support.kube.api_server import memory_api
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.recovery_key import take_recovery_key
 from tests.support.site import CommandResult
+from tests.support.unattended import fork_servers
+from tests.support.unattended.clock import advance_to
+from tests.support.unattended.cluster import DATA, DATABASE, PROGRAMS, RESTORED_DATABASE, Cluster
 from tests.support.waiting import until
-from tests.support.year import fork_servers
-from tests.support.year.clock import advance_to
-from tests.support.year.cluster import DATA, DATABASE, PROGRAMS, RESTORED_DATABASE, Cluster
 
 QUOTA_BYTES = 256 * 1024**2
-"""Less than one volume writes in a year."""
 PATIENCE_SECONDS = 900.0
 TEMPORARY = Path("/run/tmp")
 

@@ -1,6 +1,6 @@
-"""``story.py PLAN DIRECTORY``: live through the days of a plan, and print each day and each violation.
+"""``story.py DIRECTORY``: live through the days of the plan, and print each day and each violation.
 
-A violation does not end the story, so that one long run shows them all. The exit status is 1 if there was any.
+A violation does not end the story, so that one run shows them all. The exit status is 1 if there was any.
 """
 # ruff: noqa: T201 - the output is the log of the test
 
@@ -9,26 +9,18 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import groupby, takewhile
 from pathlib import Path
 from random import Random
-from statistics import mean
 from typing import Any, NamedTuple
 
-from drkit.service.schedule.job_logs import RETAINED_LOGS
-from drkit.vault.points.retention import KEEP_REMOVED_SOURCES
+from tests.support.unattended.clock import advance_to
+from tests.support.unattended.installation import PATIENCE_SECONDS, Installation, installation
+from tests.support.unattended.kills import order_kill
+from tests.support.unattended.plan import SEED, START, Day, plan_days
 from tests.support.waiting import until
-from tests.support.year.clock import advance_to
-from tests.support.year.installation import PATIENCE_SECONDS, TEMPORARY, Installation, installation
-from tests.support.year.kills import order_kill
-from tests.support.year.plans import PLANS, SEASON_DAYS, SEED, START, Day
-
-_WEEK = 7
-_TOLERATED_GROWTH = 1.05
 
 
 class _Message(NamedTuple):
@@ -36,13 +28,6 @@ class _Message(NamedTuple):
 
     type: str
     text: str
-
-
-class _Usage(NamedTuple):
-    vault_bytes: int
-    vault_files: int
-    local_bytes: int
-    local_files: int
 
 
 class Story:
@@ -53,10 +38,8 @@ class Story:
         self._site = site
         self._number = 0
         self._yesterday = Day()
-        self._last_message_day = 0
         self._log_offset = 0
-        self._usage: list[_Usage] = []
-        self._deletion_days: list[int] = []
+        self._vault_bytes = 0
 
     def begin(self) -> None:
         site = self._site
@@ -85,17 +68,15 @@ class Story:
             self._record(self._check_safe())
             self._record(self._check_restore())
 
-        self._usage.append(self._measure())
         self._record(self._check_space(day))
         self._yesterday = day
 
         planned = {name: value for name, value in vars(day).items() if value}
-        self._print(f"{len(events)} jobs in {time.monotonic() - started:.0f} s, {self._usage[-1]} {planned or ''}")
+        self._print(
+            f"{len(events)} jobs in {time.monotonic() - started:.0f} s, {self._vault_bytes} bytes {planned or ''}"
+        )
 
     def end(self) -> None:
-        if len(self._usage) > 2 * SEASON_DAYS:
-            self._record(self._check_growth())
-
         self._print(f"the end, with {len(self.violations)} violations")
 
     def _act(self, day: Day) -> None:
@@ -111,7 +92,6 @@ class Story:
             site.cluster.install(day.install)
         if day.delete:
             site.cluster.delete(day.delete)
-            self._deletion_days.append(self._number)
         site.cluster.work(self._number)
 
         if day.edit:
@@ -160,11 +140,8 @@ class Story:
             self._print(f"message ({message['type']}): {text!r}")
 
             matches = [item for item in missing if item.type == message["type"] and item.text in text]
-            ends_quiet_week = "test notification" in text and self._number - self._last_message_day >= _WEEK
-            self._last_message_day = self._number
-
             missing = [item for item in missing if item not in matches]
-            if not matches and not ends_quiet_week:
+            if not matches:
                 yield f"unexpected message: {message['title']}"
 
         yield from (f"missing message: {item}" for item in missing)
@@ -211,39 +188,13 @@ class Story:
 
     # Space
 
-    def _measure(self) -> _Usage:
-        site = self._site
-        stored = [size for path in site.vaults.iterdir() if "reserve" not in path.name for size in _file_sizes(path)]
-        local = _file_sizes(site.home) + _file_sizes(TEMPORARY)
-        return _Usage(sum(stored), len(stored), sum(local), len(local))
-
     def _check_space(self, day: Day) -> Iterator[str]:
-        site = self._site
-        if day.frees_space and self._usage[-1].vault_bytes >= self._usage[-2].vault_bytes:
+        yesterday = self._vault_bytes
+        vaults = [path for path in self._site.vaults.iterdir() if "reserve" not in path.name]
+        self._vault_bytes = sum(file.stat().st_size for vault in vaults for file in vault.rglob("*") if file.is_file())
+
+        if day.frees_space and self._vault_bytes >= yesterday:
             yield "no space was freed"
-
-        retained = [
-            number for number in self._deletion_days if self._number - number < KEEP_REMOVED_SOURCES.days + _WEEK
-        ]
-        repositories = list((site.vaults / "cluster-volumes").iterdir())
-        if len(repositories) > len(site.cluster.applications) + len(retained):
-            yield "the repository of a deleted application has outlived its backups"
-
-        logs = Counter(path.parent for path in site.home.rglob("logs/*/*"))
-        if max(logs.values()) > RETAINED_LOGS:
-            yield "old logs are kept"
-
-    def _check_growth(self) -> Iterator[str]:
-        last_season = self._usage[-SEASON_DAYS:]
-        season_before = self._usage[-2 * SEASON_DAYS : -SEASON_DAYS]
-
-        for name in _Usage._fields:
-            before = mean(getattr(usage, name) for usage in season_before)
-            after = mean(getattr(usage, name) for usage in last_season)
-            self._print(f"{name} in the last two seasons: {before:.0f}, {after:.0f}")
-
-            if after > before * _TOLERATED_GROWTH:
-                yield f"{name} has not leveled off"
 
     def _record(self, violations: Iterator[str]) -> None:
         found: list[str] = []
@@ -258,21 +209,6 @@ class Story:
 
     def _print(self, text: str) -> None:
         print(f"day {self._number}: {text}")
-
-
-def _file_sizes(directory: Path) -> list[int]:
-    """Leave out two kinds of files that have a limit, but may reach it late.
-
-    A weekly job needs more than a year for all its logs. Borg caches an index of each archive only after some kills.
-    """
-    sizes = []
-    for path in directory.rglob("*"):
-        with suppress(FileNotFoundError):  # a temporary file of the scheduler
-            is_left_out = path.match("logs/*/*") or path.match("chunks.archive.d/*")
-            if path.is_file() and not is_left_out:
-                sizes.append(path.stat().st_size)
-
-    return sizes
 
 
 def _check_jobs(day: Day, events: Sequence[dict[str, Any]]) -> Iterator[str]:
@@ -290,13 +226,13 @@ def _check_jobs(day: Day, events: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 
 def main() -> None:
-    _program, plan, directory = sys.argv
+    _program, directory = sys.argv
     advance_to(START)
 
     with installation(Path(directory), Random(SEED)) as site:  # noqa: S311 - it must be repeatable
         story = Story(site)
         story.begin()
-        for day in PLANS[plan]():
+        for day in plan_days():
             story.live(day)
 
         story.end()

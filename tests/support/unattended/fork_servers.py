@@ -1,4 +1,4 @@
-"""``fork_servers.py PROGRAM DESCRIPTOR``: what ``forked_borg`` does for Borg, for the other programs of the year.
+"""``fork_servers.py PROGRAM DESCRIPTOR``: what ``forked_borg`` does for Borg, for the other programs of the story.
 
 Without it, imports would take most of the time.
 """
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.forked_borg.server import load_borg, run_borg, run_main, serve_forever
-from tests.support.year.kills import count_operations, register_job
+from tests.support.unattended.kills import count_operations, register_job
 
 CLIENTS = Path("/run/fork-clients")
 """The commands with which drkit starts Borg, the volumes' agent, and itself."""
@@ -74,7 +74,7 @@ def _serve_drkit() -> None:
     from drkit.cluster.nodes.inventory import LocalNode
     from drkit.vault import borg
     from tests.support.derived_keys import DerivedKeys
-    from tests.support.year.clock import count_jumps_as_waiting
+    from tests.support.unattended.clock import count_jumps_as_waiting
 
     real_attach = LocalNode.attach
 

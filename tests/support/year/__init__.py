@@ -1,5 +1,0 @@
-"""A simulated year of one installation. ``tests/e2e/keep_running/test_year.py`` says what it shows.
-
-``plans.py`` says what happens on each day, and ``story.py`` lives through that and judges it. All of it runs in
-namespaces of its own, in which ``clock.py`` sets the date for every program.
-"""
