@@ -22,7 +22,6 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - run: sudo modprobe --all vxlan wireguard # for the flannel of k3s in test_pod_networks.py
       - uses: ./.github/actions/in-debian
         with:
           command: make test-real DRKIT_LAB_REAL=1

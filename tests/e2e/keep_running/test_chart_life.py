@@ -39,6 +39,7 @@ _JOB_SECONDS = 900
 _PRIMARY = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--")
 
 
+@pytest.mark.hours
 def test_life_in_the_cluster(world: World) -> None:
     machine = install_from_the_readme(world)
     world.in_wiki("mkdir -p uploads; echo before the disaster >uploads/last")
@@ -53,7 +54,6 @@ def test_life_in_the_cluster(world: World) -> None:
     uninstall(world, machine)
 
 
-@pytest.mark.release
 def test_new_node_and_namespace_are_protected_with_no_command(world: World, tmp_path: Path) -> None:
     machine = install_from_the_readme(world)
     edit(machine, {("schedule", "backup"): this_minute(world)})
@@ -69,6 +69,8 @@ def test_new_node_and_namespace_are_protected_with_no_command(world: World, tmp_
     make_due(world, "backup")
     assert await_job(world, "backup") == "Complete", logs(world, "backup")
     assert "volumes/blog/posts" in machine.type("drkit backups find first-post")
+
+    uninstall(world, machine)
 
 
 def join_new_node(world: World, name: str) -> Container:

@@ -16,7 +16,7 @@ from drkit.common.state import exclusive_lock
 from drkit_lab import containers
 from drkit_lab.k3s.released import BINARY_VARIABLE
 from tests.support.k3s.nodes import Node, docker, run_in_parallel
-from tests.support.lab.docker_containers import node_container, server_container
+from tests.support.lab.docker_containers import node_container
 
 PROBE = "localhost/drkit-tests/probe:1"
 """The image of the test pods, which serves the pod's name and can query other pods."""
@@ -52,13 +52,6 @@ class Machines:
         nodes = [self._next(name) for name in names]
         run_in_parallel(self._boot, nodes)
         return nodes
-
-    def add_database(self, image: str, password: str) -> str:
-        """Start the lab's PostgreSQL, and return its address."""
-        database = self._next("database")
-        container = server_container(image, disks={"data": "/var/lib/postgresql"}, **_placement(database))
-        container.with_copy_into_container(f"{password}\n".encode(), "/etc/lab/password").start()
-        return database.address
 
     def remove(self, *nodes: Node) -> None:
         """Remove machines and their volumes."""

@@ -1,15 +1,10 @@
-"""Back up a test cluster with drkit's sources, and restore it step by step.
-
-A step can run in its own process (``python -m tests.support.k3s.stepped_restore FILE STEP``), to be killed.
-"""
+"""Back up a test cluster with drkit's sources, and restore it step by step."""
 
 from __future__ import annotations
 
 import json
 import pickle
 import subprocess
-import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -288,30 +283,3 @@ _STEPS: dict[str, Callable[[SteppedRestore, NewNode, Host], object]] = {
     "ready": lambda work, _, host: work.ready(host),
     "release-pods": lambda work, _, host: work.release(host),
 }
-
-
-def run_and_kill(file: Path, step: str, seconds: float) -> None:
-    """Run a step in a child process, and kill it ``seconds`` after it has loaded the backup."""
-    argv = [sys.executable, "-m", "tests.support.k3s.stepped_restore", str(file), step]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE) as child:
-        assert child.stdout is not None
-        assert child.stdout.readline() == b"started\n"
-        try:
-            child.wait(seconds)
-        except subprocess.TimeoutExpired:
-            child.kill()
-
-
-def main() -> None:
-    """Run one step of the restore described in a JSON file."""
-    work = SteppedRestore(**json.loads(Path(sys.argv[1]).read_text()))
-    _ = work.files
-    sys.stdout.write("started\n")
-    sys.stdout.flush()
-    started = time.monotonic()
-    work.run(sys.argv[2])
-    sys.stdout.write(f"{time.monotonic() - started:.1f} s\n")
-
-
-if __name__ == "__main__":
-    main()
