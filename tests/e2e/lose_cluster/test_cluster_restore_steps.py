@@ -1,6 +1,6 @@
 """The API steps of a cluster restore: close and open the gate, and apply, patch and verify objects.
 
-These tests use real API servers without nodes. See ``test_restore_cluster.py`` for restores with nodes.
+These tests use real API servers without nodes. See ``test_rebuild.py`` for restores with nodes.
 """
 
 from __future__ import annotations

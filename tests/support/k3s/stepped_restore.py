@@ -23,7 +23,6 @@ from drkit.restore.rebuild import cluster_api, install_k3s
 from drkit.restore.rebuild.datastore import (
     DatastoreArchive,
     restore_etcd,
-    restore_postgresql,
     restore_sqlite,
     start_all_components,
     start_api_only,
@@ -83,9 +82,7 @@ class Login:
             node.close()
 
 
-def back_up(
-    directory: Path, login: Login, servers: Sequence[Node], agents: Sequence[Node], programs: tuple[Path, ...] = ()
-) -> MemoryVault:
+def back_up(directory: Path, login: Login, servers: Sequence[Node], agents: Sequence[Node]) -> MemoryVault:
     """Return a vault with every source that a restore needs. Other processes read its copy in ``directory``."""
     vault = MemoryVault("cluster")
     entries: dict[str, Any] = {}
@@ -96,7 +93,7 @@ def back_up(
         sources: list[Source] = [
             *(ServerFilesSource(cast("Host", host)) for host in hosts),
             TopologySource(cast("KubeClient", connect(access)), hosts, None),
-            DatastoreSource(hosts[: len(servers)], "suite", programs),
+            DatastoreSource(hosts[: len(servers)], "suite", ()),
         ]
         for source in sources:
             entries[source.name] = to_document(store_source(vault, source, archive=source.name.replace("/", "-")))
@@ -118,8 +115,6 @@ class SteppedRestore:
         backup: the directory that ``back_up`` wrote.
         login: the directory of ``Login``.
         machines: name, role, address and join address of each new machine, by old node name.
-        endpoint: the external datastore that replaces the old one.
-        programs: an additional directory with PostgreSQL binaries.
         binary: the k3s binary to upload to machines without one.
         fresh_token: the token of the new cluster in mode manifests; empty in mode etcd.
     """
@@ -128,8 +123,6 @@ class SteppedRestore:
     backup: str
     login: str
     machines: dict[str, dict[str, str]]
-    endpoint: str = ""
-    programs: str = ""
     binary: str = ""
     fresh_token: str = ""
 
@@ -174,7 +167,7 @@ class SteppedRestore:
             pairs,
             etcd=details["datastore"] == "embedded-etcd",
             token=token,
-            endpoint=self.endpoint,
+            endpoint="",
             fresh=bool(self.fresh_token),
         )
 
@@ -229,9 +222,6 @@ class SteppedRestore:
         match self.archive.source.details["datastore"]:
             case "sqlite":
                 restore_sqlite(host, settings, self.archive, self.restore)
-            case "postgresql":
-                bin_dirs = (Path(self.programs),) if self.programs else ()
-                restore_postgresql(host, settings, self.archive, self.restore, bin_dirs)
             case _:
                 restore_etcd(host, settings, self.archive, self.restore, token=self.rebuild.token)
         install_k3s.write_user_credentials(host, self.files[self.first.name])
