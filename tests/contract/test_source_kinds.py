@@ -9,7 +9,7 @@ from drkit_lab.postgres import LabPostgres
 from tests.contract.source_kind_suite import SourceKindSuite, preview, require_refusal
 from tests.support.every_kind import every_kind
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 class TestEveryKind(SourceKindSuite):

@@ -18,7 +18,7 @@ from tests.support.site import DRKIT, Site
 from tests.support.terminal import Answers, converse
 from tests.support.vault.retention import KEEP_ONE_DAY
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 WRITE_CONFIG = ("init", "--config-only", "--database", "shop", "--config", "drkit.yaml")
 
@@ -100,7 +100,6 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
         assert len(text.splitlines()) <= 24, text
 
 
-@pytest.mark.hours
 def test_suggested_commands_work_with_a_configuration_elsewhere(
     site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,7 +173,6 @@ def test_reason_of_a_failed_connection_is_reported_once(site: Site, monkeypatch:
     assert drkit(*WRITE_CONFIG, expect=4).stderr.count("FATAL") == 1
 
 
-@pytest.mark.hours
 def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

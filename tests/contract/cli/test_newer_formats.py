@@ -17,7 +17,7 @@ from tests.support.site import Site
 
 __all__ = ["seaweedfs", "shop"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 NEWER = "a newer drkit has written"
 _LATER_DRKIT = """
@@ -90,7 +90,6 @@ def test_newer_point_and_configuration_are_reported_and_left_alone(site: Site, s
     assert archives < set(site.archives())
 
 
-@pytest.mark.hours
 def test_older_point_is_restored_only_on_request_beside_a_newer_one(shop: Shop) -> None:
     site = shop.site
     update_config(site.config, {("databases", 0, "continuous"): False})
@@ -105,7 +104,6 @@ def test_older_point_is_restored_only_on_request_beside_a_newer_one(shop: Shop) 
     site.run("restore", "--to=spare", f"--point={known}")
 
 
-@pytest.mark.hours
 def test_newer_wal_and_copy_are_reported_and_left_alone(shop: Shop, seaweedfs: S3Server) -> None:
     site = shop.site
     add_copy(site, seaweedfs.create_bucket())

@@ -21,7 +21,7 @@ from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, s
 from tests.support.processes import command_line, descendants
 from tests.support.ssh_logins import USER, failure, host_ssh_settings
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture(scope="module")

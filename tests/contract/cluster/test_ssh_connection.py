@@ -29,7 +29,7 @@ from tests.support.processes import descendants
 from tests.support.ssh_logins import failure, new_node
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture

@@ -27,11 +27,10 @@ from drkit.config.loader import load_config
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import CommandResult, finish
-from tests.support.stages import variants
 from tests.support.user_tests import start_pytest
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
@@ -270,7 +269,6 @@ def test_fixture_drills_a_real_cluster_only_with_the_option(cluster: DrillCluste
     assert allowed.status == 0, allowed.out
 
 
-@pytest.mark.hours
 def test_fixture_keeps_the_refusals_of_the_command(cluster: DrillCluster) -> None:
     config = cluster.directory / "drkit.yaml"
     config.write_text(config.read_text().replace("[page-lost]", "[]"))
@@ -280,7 +278,7 @@ def test_fixture_keeps_the_refusals_of_the_command(cluster: DrillCluster) -> Non
     assert not cluster.recorded()
 
 
-@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGKILL], main=[signal.SIGINT]))
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_fault_is_reverted_when_pytest_ends(cluster: DrillCluster, number: signal.Signals) -> None:
     cluster.replace_after = None
     tests = cluster.start_pytest("--drkit-production=drills", duration="10m")

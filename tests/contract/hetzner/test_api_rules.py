@@ -31,7 +31,7 @@ from tests.support.hetzner.old_cluster import (
 from tests.support.hetzner.resources import CONFIG, FUTURE, create_first_server, find_resource
 from tests.support.hetzner.restore_steps import run_restore_steps
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 PAST = "2020-01-01T00:00:00Z"
 

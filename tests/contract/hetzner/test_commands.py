@@ -25,7 +25,7 @@ from tests.support.hetzner.resources import FUTURE, find_resource
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 READER = {"env": "READER"}

@@ -25,9 +25,8 @@ from tests.support.hetzner.old_cluster import (
     requested_resources,
 )
 from tests.support.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
-from tests.support.stages import variants
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 class Killed(BaseException):
@@ -85,7 +84,7 @@ def replacing_old_servers(api: HetznerStandIn) -> DesiredResources:
 SITUATIONS = (beside_old_cluster, after_total_loss, replacing_old_servers)
 
 
-@pytest.mark.parametrize("make_desired", variants(SITUATIONS, main=[replacing_old_servers]))
+@pytest.mark.parametrize("make_desired", SITUATIONS)
 def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
     make_desired: Callable[[HetznerStandIn], DesiredResources],
 ) -> None:
@@ -109,7 +108,7 @@ def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
                 assert project_state(api) == destroyed, f"destroy killed after call {number}"
 
 
-@pytest.mark.parametrize("make_desired", variants(SITUATIONS, main=[beside_old_cluster]))
+@pytest.mark.parametrize("make_desired", SITUATIONS)
 def test_destroy_cleans_up_a_restore_killed_at_any_call(
     make_desired: Callable[[HetznerStandIn], DesiredResources],
 ) -> None:

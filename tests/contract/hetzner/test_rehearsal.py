@@ -34,7 +34,7 @@ from tests.support.hetzner.resources import CONFIG
 from tests.support.http_sink import Sink, sink
 from tests.support.restore.step_runner import make_plan, summary_of, write_journal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -81,6 +81,7 @@ def test_drill_on_a_rehearsal_cannot_power_off_the_live_node_of_the_same_name(
     assert not power.health_checks(["k3s-w1"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_rehearsal_joins_no_resource_of_the_live_cluster(
     api: HetznerStandIn, provider: HetznerProvider, is_recorded: bool

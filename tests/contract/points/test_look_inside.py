@@ -23,7 +23,7 @@ from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import LIST_VERBS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 INVOICE = "volumes/docfast/uploads:invoice"
@@ -114,7 +114,6 @@ def test_large_volume_is_read_only_on_request(world: EveryKind, monkeypatch: pyt
         assert history(world, pattern) == {INVOICE: [point]}
 
 
-@pytest.mark.hours
 def test_each_source_is_compared_with_its_own_previous_backup(world: EveryKind) -> None:
     def changes(old: str = "") -> set[tuple[str, str]]:
         return {

@@ -31,7 +31,7 @@ from tests.support.hetzner.old_cluster import WORKERS, RecordingReporter, client
 from tests.support.hollow.servers import hollow_network
 from tests.support.kube.api_server import memory_api, resource
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from tests.support.restore.planning import make_backup, reference_sources, resol
 from tests.support.restore.step_runner import StepRunner
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 FILE = "/srv/own/file"
 AGENT_ETC = "/var/lib/rancher/k3s/agent/etc"

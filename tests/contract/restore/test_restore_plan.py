@@ -34,7 +34,7 @@ from tests.support.restore.planning import with_uncovered_volume
 from tests.support.restore.step_runner import summary_of, write_journal
 from tests.support.vault.engines import site_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 CONFIG = """

@@ -22,7 +22,7 @@ from tests.support.streams import NAME, ContentStream, read, stream
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.repositories import PASSPHRASE, local_repository, remote_repository
 
-pytestmark = [pytest.mark.slow, pytest.mark.own_borg]
+pytestmark = [pytest.mark.hours, pytest.mark.own_borg]
 
 
 def _fill(vault: BorgVault, content: bytes) -> None:

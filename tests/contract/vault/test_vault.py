@@ -12,7 +12,7 @@ from drkit.vault.base import StoredArchive, Vault
 from tests.support.sizes import beyond_buffers, incompressible
 from tests.support.streams import name, read, stream
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 def _store(vault: Vault, archive: str, content: bytes = b"content", comment: str = "") -> StoredArchive:

@@ -71,7 +71,7 @@ def status_of_running(site: VolumeSite) -> list[Severity]:
     return [finding.severity for finding in findings if "copied while running" in finding.message]
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_growing_log_and_new_files_are_read_once_but_a_growing_store_is_noticed(site: VolumeSite) -> None:
     setup = "log = open('data.db', 'ab', 0); store = os.open('app.log', os.O_RDWR | os.O_CREAT)"
     with writing(site.root, setup, "log.write(b'line'); open(f'upload{rounds}', 'w').close()", rate=50):
@@ -82,7 +82,7 @@ def test_growing_log_and_new_files_are_read_once_but_a_growing_store_is_noticed(
         assert site.back_up().details["copied_while_running"] == ["app.log"]
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_replaced_reference_and_its_log_find_their_data(site: VolumeSite) -> None:
     names = [str(number) for number in range(8)]  # Borg reads some references after their data, whatever its order
     setup = f"stores = {names}; [os.makedirs(f'{{store}}/{{part}}') for store in stores for part in ('data', 'refs')]"
@@ -104,7 +104,7 @@ def test_replaced_reference_and_its_log_find_their_data(site: VolumeSite) -> Non
         assert set() < set((restored / name / "refs/log").read_text().split()) <= data
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_rewritten_store_is_a_risk_until_it_is_stopped_accepted_or_dumped(site: VolumeSite) -> None:
     with writing(site.root, OPEN_STORE, REWRITE) as application, running_pod(site, application["pid"]):
         details = site.back_up().details
@@ -170,7 +170,7 @@ def control_group(root: Path, pid: int) -> Iterator[str]:
         pod.rmdir()
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 @pytest.mark.parametrize("end", ["killed", "forgotten"])
 def test_pods_run_again_whatever_happens_to_drkit(tmp_path: Path, end: str) -> None:
     """The node has version 2 of control groups here, whichever this machine has."""

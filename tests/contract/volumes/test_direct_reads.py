@@ -41,7 +41,7 @@ from tests.support.volume_fixtures import (
 from tests.support.volume_site import VolumeSite, contents
 
 # ruff: noqa: F811 - a test names the imported fixtures
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 Adapt = Callable[[Sequence[str]], list[str]]
 MEGABYTE = 1_000_000
@@ -92,6 +92,7 @@ def call_for(site: VolumeSite, entry: SourceEntry, *, new_nodes: Sequence[str] =
     return StepRunner(make_plan(step, new_nodes=new_nodes), [entry], site.site.vaults).call(step)
 
 
+@pytest.mark.slow
 def test_volume_does_not_pass_through_this_machine_and_no_key_reaches_the_node(
     direct: VolumeSite, borg_server: BorgServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +125,7 @@ def test_volume_passes_through_this_machine_if_the_node_cannot_log_in(
     assert "k3s-w1 cannot read from the vault, so its data passes through this machine" in "".join(reporter.notes)
 
 
+@pytest.mark.slow
 def test_old_worker_gets_no_login(direct: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
     with MemoryStream(b"content", {}) as stream:
         entry = store(direct, stream)

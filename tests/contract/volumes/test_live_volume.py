@@ -16,7 +16,7 @@ import pytest
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
 from tests.support.volume_site import VolumeSite, contents, mounted
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 CREATE = "CREATE TABLE notes (body); INSERT INTO notes VALUES ('backup');"
 WAL = "PRAGMA journal_mode = WAL;"
@@ -51,7 +51,7 @@ def change_after_backup(site: VolumeSite) -> VolumeSite:
     return site
 
 
-@pytest.mark.parametrize("path", [pytest.param(".", marks=pytest.mark.hours), "db"])
+@pytest.mark.parametrize("path", [".", "db"])
 @pytest.mark.parametrize(
     ("before", "after"),
     [

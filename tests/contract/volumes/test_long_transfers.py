@@ -23,7 +23,7 @@ from tests.support.vault.several_vaults import Source
 from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 MB = 10**6
 NO_LIMIT = 10**12
@@ -80,7 +80,6 @@ def test_reading_continues_after_a_lost_connection(
     assert proxy.cuts == 3
 
 
-@pytest.mark.hours
 def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSite) -> None:
     settle(site.root)
     first = site.back_up().linked
@@ -167,7 +166,6 @@ def test_backup_and_restore_continue_after_a_cut(relayed: VolumeSite, proxy: Cut
         assert contents(relayed.root) == before
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("cause", ["out of memory", "disconnected"])
 def test_backup_outlives_its_agent(relayed: VolumeSite, proxy: CuttingProxy, cause: str) -> None:
     relayed.back_up()
@@ -183,6 +181,7 @@ def test_backup_outlives_its_agent(relayed: VolumeSite, proxy: CuttingProxy, cau
     assert proxy.limit is None
 
 
+@pytest.mark.slow
 def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
     relayed: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,7 +217,6 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
     assert running.result().complete
 
 
-@pytest.mark.hours
 def test_restore_blocks_no_writer_and_survives_a_compaction(relayed: VolumeSite, proxy: CuttingProxy) -> None:
     fill(relayed.root, 1, 30 * MB)
     relayed.back_up()
@@ -243,7 +241,6 @@ def test_restore_blocks_no_writer_and_survives_a_compaction(relayed: VolumeSite,
     assert (len(relayed.repository.archives()), contents(relayed.root)) == (2, before)
 
 
-@pytest.mark.hours
 def test_stall_ends_a_transfer(relayed: VolumeSite, proxy: CuttingProxy) -> None:
     relayed.back_up()
     fill(relayed.root, 1, 20 * MB)

@@ -44,7 +44,7 @@ def archives(site: VolumeSite) -> list[str]:
     return [archive.name for archive in site.repository.archives()]
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_prune_keeps_an_archive_until_its_last_point_is_removed(site: VolumeSite) -> None:
     site.configure({"keep": only_periods(daily=1, weekly=0).model_dump()})
     clock = ManualClock(datetime.now(UTC) - 5 * DAY)
@@ -106,7 +106,7 @@ def test_lost_segment_is_damage_until_it_is_back(site: VolumeSite, monkeypatch: 
     assert not problems(site)
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_shares_read_everything_once_and_find_damage(site: VolumeSite) -> None:
     for number in range(200):
         (site.root / str(number)).write_bytes(os.urandom(10_000))
@@ -166,7 +166,7 @@ def _then_fail(vault: BorgVault, new: str, change: Any = BorgVault.change_passph
     raise InterruptedError
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_one_call_finds_the_problem_of_each_remote_repository(relayed: VolumeSite) -> None:
     vault = relayed.site.vaults["cluster"]
     first, second, absent = (vault.linked(digit * 32) for digit in "123")
@@ -189,7 +189,7 @@ def test_one_call_finds_the_problem_of_each_remote_repository(relayed: VolumeSit
     assert [type(error) if error else None for error in found] == [expected for _, _, expected in cases]
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_key_with_a_shell_is_a_risk_until_it_is_accepted(relayed: VolumeSite, borg_server: BorgServer) -> None:
     def accept(*arguments: str) -> int:
         return CliRunner().invoke(app, ["status", "accept", *arguments, "--config", str(relayed.site.file)]).exit_code

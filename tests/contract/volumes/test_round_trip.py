@@ -21,18 +21,17 @@ from drkit.restore.extract_files import extract
 from drkit.sources.volumes import steps
 from drkit.steps.request import RestoreRequest
 from tests.support import ROOT
-from tests.support.stages import variants
 from tests.support.vault import borg_segments
 from tests.support.volume_site import SOURCE, VOLUMES, VolumeSite, contents, create_unusual_files, snapshot
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners requires root")
 
 
 @needs_root
-@pytest.mark.parametrize("route", variants(["site", "over_ssh", "relayed"], main=["relayed"]))
+@pytest.mark.parametrize("route", ["site", "over_ssh", "relayed"])
 def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.FixtureRequest, route: str) -> None:
     site: VolumeSite = request.getfixturevalue(route)
     create_unusual_files(site.root)
@@ -47,7 +46,6 @@ def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.Fixtur
     assert (site.steps.messages, site.steps.unrestored) == ([], [])
 
 
-@pytest.mark.hours
 def test_more_small_files_than_one_batch_of_requests_are_restored(relayed: VolumeSite) -> None:
     site = relayed
     for number in range(3000):

@@ -27,7 +27,7 @@ from tests.support.vault.retention import only_periods
 from tests.support.vault.storage_box import sftp, ssh
 from tests.support.volume_site import NAME, VOLUMES, VolumeSite
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 FILE_BYTES = 5_000_000
 RESERVE_BYTES = 32 * 1024**2
@@ -137,6 +137,7 @@ def test_repository_without_a_point_is_deleted_and_can_come_back(site: VolumeSit
     assert (site.extract() / "file").read_text() == "content"
 
 
+@pytest.mark.slow
 def test_keys_for_space_reach_no_other_file(site: VolumeSite, box: LoopbackStorageBox) -> None:
     other = box.storage / "other"
     other.touch()
@@ -148,7 +149,6 @@ def test_keys_for_space_reach_no_other_file(site: VolumeSite, box: LoopbackStora
     assert other.exists()
 
 
-@pytest.mark.hours
 def test_space_of_an_append_only_prune_is_freed_later(site: VolumeSite, box: LoopbackStorageBox) -> None:
     back_up(site, box, days_ago=2)
     back_up(site, box, days_ago=1)
@@ -162,7 +162,6 @@ def test_space_of_an_append_only_prune_is_freed_later(site: VolumeSite, box: Loo
     assert stored_bytes(box, "cluster-volumes") < 1.1 * FILE_BYTES
 
 
-@pytest.mark.hours
 def test_archive_that_was_marked_as_deleted_keeps_its_data(site: VolumeSite, box: LoopbackStorageBox) -> None:
     back_up(site, box, days_ago=1)
     assert site.entry.linked

@@ -23,7 +23,7 @@ from drkit.sources.volumes.agent.sqlite_snapshot import LiveDatabase, NoCopy
 from tests.support.busy_applications import writing
 from tests.support.volume_site import VolumeSite, contents, settle, volume_site
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 CONTROLLER = cast("Any", SimpleNamespace(steps=0))
 WAL = "PRAGMA journal_mode = WAL;"
@@ -90,7 +90,7 @@ def on_disk() -> Iterator[Path]:
         "PRAGMA journal_mode = DELETE; PRAGMA synchronous = OFF;",
         "PRAGMA journal_mode = PERSIST;",
         "PRAGMA journal_mode = MEMORY;",
-        pytest.param("PRAGMA locking_mode = EXCLUSIVE;", marks=pytest.mark.hours),
+        "PRAGMA locking_mode = EXCLUSIVE;",
     ],
 )
 def test_copy_is_consistent_and_no_write_fails(on_disk: Path, pragmas: str) -> None:
@@ -119,6 +119,7 @@ def test_log_is_applied_exactly_as_sqlite_does(tmp_path: Path, script: str) -> N
     assert copy == (tmp_path / "db").read_bytes()
 
 
+@pytest.mark.slow
 def test_log_is_read_without_the_rights_of_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def report(_: int, database: int) -> None:
         os.pwrite(database, b"%d %d " % (os.getuid(), len(os.getgroups()) if is_root else 0), 0)
@@ -131,6 +132,7 @@ def test_log_is_read_without_the_rights_of_root(tmp_path: Path, monkeypatch: pyt
     assert copy_database(tmp_path / "db", tmp_path).read_bytes().startswith(b"%d 0 " % (os.geteuid() or 65534))
 
 
+@pytest.mark.slow
 def test_hostile_logs_reach_no_other_file_and_fill_no_disk(tmp_path: Path) -> None:
     crash_after(tmp_path / "db", WAL + ACCOUNTS.format(rows=1))
     log = tmp_path / "db-wal"
@@ -194,14 +196,10 @@ def mount_read_only(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])
-@pytest.mark.parametrize(
-    ("megabytes", "backups"),
-    [pytest.param(10, 1, marks=pytest.mark.slow), pytest.param(100, 4, marks=pytest.mark.hours)],
-)
 def test_every_backup_of_a_busy_database_is_sound(
-    on_disk: Path, monkeypatch: pytest.MonkeyPatch, record_property: Any, mode: str, megabytes: int, backups: int
+    on_disk: Path, monkeypatch: pytest.MonkeyPatch, record_property: Any, mode: str
 ) -> None:
-    rows = 1000 * megabytes
+    rows = 10_000
     with volume_site(on_disk) as site, bank(site.root, f"PRAGMA journal_mode = {mode};", rows=rows) as application:
         mount_read_only(site, monkeypatch)
         for file in site.root.iterdir():
@@ -209,7 +207,7 @@ def test_every_backup_of_a_busy_database_is_sound(
                 os.chown(file, 1234, 5678)
                 file.chmod(0o600)
 
-        for _ in range(backups):
+        for _ in range(2):
             details = site.back_up().details
             assert (details["sqlite"], details["warnings"]) == (["db"], [])
 

@@ -12,11 +12,10 @@ import pytest
 from drkit.sources.postgres.restore.staging_database import staging_name
 from tests.support.processes import descendants, find_descendant, is_alive, stderr_so_far
 from tests.support.site import Site, finish
-from tests.support.stages import variants
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 def _vault_size(site: Site) -> int:
@@ -41,7 +40,7 @@ KILL_POINTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
 }
 
 
-@pytest.mark.parametrize("moment", variants(KILL_POINTS, main=["with data in the vault", "before the descriptor"]))
+@pytest.mark.parametrize("moment", KILL_POINTS)
 def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     site: Site, database: Callable[..., str], small_database: str, moment: str
 ) -> None:
@@ -67,7 +66,7 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     assert archived_ids == {point["id"] for point in points}, "the killed run left archives behind"
 
 
-@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], main=[signal.SIGTERM]))
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_backup_exits_130_and_removes_its_archives(
     site: Site, database: Callable[..., str], small_database: str, number: signal.Signals
 ) -> None:
@@ -83,9 +82,7 @@ def test_interrupted_backup_exits_130_and_removes_its_archives(
     site.run("backup")
 
 
-@pytest.mark.parametrize(
-    "option", [["--resume"], pytest.param([], marks=pytest.mark.hours)], ids=["resumed", "restarted"]
-)
+@pytest.mark.parametrize("option", [["--resume"], []], ids=["resumed", "restarted"])
 def test_killed_restore_publishes_nothing_and_the_next_run_completes(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], option: list[str]
 ) -> None:
@@ -109,7 +106,6 @@ def test_killed_restore_publishes_nothing_and_the_next_run_completes(
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
-@pytest.mark.hours
 def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: Callable[..., str]) -> None:
     target = database()
     site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
@@ -126,7 +122,6 @@ def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: 
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
-@pytest.mark.hours
 def test_database_created_during_the_restore_is_not_overwritten(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
@@ -166,7 +161,7 @@ def _has_sessions(site: Site, database: str) -> bool:
     return row is not None and row[0] > 0
 
 
-@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], main=[signal.SIGINT]))
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_restore_drops_the_staging_database_and_can_resume(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], number: signal.Signals
 ) -> None:

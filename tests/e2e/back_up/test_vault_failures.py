@@ -15,13 +15,12 @@ from drkit.config.loader import update_config
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.site import BORG, PASSPHRASE, Site, finish
-from tests.support.stages import variants
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL, ssh_options
 from tests.support.vault.retention import KEEP_ONE_DAY
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small_database: str) -> None:
@@ -34,7 +33,6 @@ def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small_database
     site.run("setup", "check", expect=12)
 
 
-@pytest.mark.hours
 def test_unknown_host_key_is_shown_and_can_be_accepted(
     site: Site, small_database: str, borg_server: BorgServer
 ) -> None:
@@ -102,7 +100,6 @@ def test_mistyped_address_starts_no_new_history(site: Site, small_database: str)
     assert len(site.points()) == 1
 
 
-@pytest.mark.hours
 def test_source_that_does_not_fit_into_the_vault_fails_alone(
     site: Site, database: Callable[..., str], small_database: str, lab_directory: Path
 ) -> None:
@@ -134,7 +131,6 @@ def test_full_local_disk_is_not_a_full_vault(
     assert "prune" not in result.err
 
 
-@pytest.mark.hours
 def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
     site: Site, database: Callable[..., str], borg_server: BorgServer
 ) -> None:
@@ -160,7 +156,6 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
         assert len(site.points()) == 1
 
 
-@pytest.mark.hours
 def test_restore_retries_after_a_lost_connection(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], borg_server: BorgServer
 ) -> None:
@@ -281,7 +276,6 @@ def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, 
     site.run("verify", expect=13)
 
 
-@pytest.mark.hours
 def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -318,9 +312,7 @@ def test_replaced_archive_makes_the_point_incomplete(site: Site, small_database:
     site.run("verify", expect=13)
 
 
-@pytest.mark.parametrize(
-    "command", variants([["verify"], ["verify", "latest"], ["verify", "--deep"]], main=[["verify"]])
-)
+@pytest.mark.parametrize("command", [["verify"], ["verify", "latest"], ["verify", "--deep"]])
 def test_flipped_bit_fails_every_kind_of_verification(
     site: Site, database: Callable[..., str], command: list[str]
 ) -> None:
@@ -336,7 +328,6 @@ def test_flipped_bit_fails_every_kind_of_verification(
     site.run(*command, expect=13)
 
 
-@pytest.mark.hours
 def test_points_stay_ordered_when_the_clock_goes_back(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
@@ -372,7 +363,6 @@ datetime.datetime = Shifted
 """
 
 
-@pytest.mark.hours
 def test_prune_uses_the_reserved_space(site: Site, small_database: str) -> None:
     site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}")
     site.run("backup", "--scheduled")

@@ -15,7 +15,7 @@ from tests.support.recovery_key import create_recovery_key
 from tests.support.site import BORG, PASSPHRASE, Site
 from tests.support.vault.run_key_rotation import kill_rotation_at
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 def test_key_commands_leak_no_secret_to_disk_or_the_process_list(site: Site, small_database: str) -> None:
@@ -80,7 +80,6 @@ def test_rotation_replaces_the_passphrase_and_keeps_the_file_mode(site: Site, sm
     site.run("verify")
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("step", draw(range(4)))
 def test_killed_passphrase_rotation_is_completed_by_the_next_run(site: Site, small_database: str, step: int) -> None:
     site.write({"shop": small_database})
@@ -93,7 +92,6 @@ def test_killed_passphrase_rotation_is_completed_by_the_next_run(site: Site, sma
     site.run("verify")
 
 
-@pytest.mark.hours
 def test_vaults_sharing_a_passphrase_file_rotate_together_despite_a_kill(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     text = site.config.read_text()
@@ -119,7 +117,6 @@ def test_rotation_refuses_unknown_vault_env_passphrase_and_missing_key(site: Sit
     site.run("setup", "keys", "rotate", "signing-key", expect=12)
 
 
-@pytest.mark.hours
 def test_failed_rotation_leaves_no_files(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
@@ -128,7 +125,7 @@ def test_failed_rotation_leaves_no_files(site: Site, small_database: str) -> Non
     assert not (site.path / "passphrase.next").exists()
 
 
-@pytest.mark.parametrize("step", [None, *(pytest.param(step, marks=pytest.mark.hours) for step in draw(range(4)))])
+@pytest.mark.parametrize("step", [None, *draw(range(4))])
 def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
     site: Site, small_database: str, step: int | None
 ) -> None:

@@ -22,7 +22,7 @@ from tests.support.site import Site
 
 __all__ = ["network", "owner", "shop"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 KEYS = "/root/.ssh/authorized_keys"
 LEASE = {
@@ -41,7 +41,6 @@ def left(site: Site, *options: str) -> dict[str, str]:
     return {change["host"] or change["place"]: change["reason"] for change in changes if change["outcome"] == "left"}
 
 
-@pytest.mark.hours
 def test_database_and_storage_box_are_cleaned_and_a_second_setup_stays(shop: Shop, tmp_path: Path) -> None:
     site = shop.site
     site.config.unlink()

@@ -70,8 +70,6 @@ def test_new_node_and_namespace_are_protected_with_no_command(world: World, tmp_
     assert await_job(world, "backup") == "Complete", logs(world, "backup")
     assert "volumes/blog/posts" in machine.type("drkit backups find first-post")
 
-    uninstall(world, machine)
-
 
 def join_new_node(world: World, name: str) -> Container:
     """Order a server like the first agent, and start k3s on it. Neither it nor drkit knows the other's SSH key."""

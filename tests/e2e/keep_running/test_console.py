@@ -40,7 +40,7 @@ from tests.support.runbooks import Block, guide
 from tests.support.site import Site, finish
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, browser_needed]
+pytestmark = [pytest.mark.hours, browser_needed]
 
 TIMEOUT_MS = 300_000
 TABLES = f"""
@@ -104,7 +104,6 @@ def back_up_at(site: Site, moment: datetime) -> None:
     replace(site, wrapper=(sys.executable, "-c", _AT_ANOTHER_TIME, moment.astimezone(UTC).isoformat())).run("backup")
 
 
-@pytest.mark.hours
 def test_five_clicks_lead_to_the_command_that_restores_a_table(
     site: Site, shop: str, page: Page, zone: ZoneInfo
 ) -> None:
@@ -138,7 +137,6 @@ def test_five_clicks_lead_to_the_command_that_restores_a_table(
         assert session.execute("select count(*) from orders").fetchone() == (1,)
 
 
-@pytest.mark.hours
 @pytest.mark.usefixtures("shop")
 def test_backup_is_started_by_the_scheduler(site: Site, page: Page) -> None:
     site.environment["PASSPHRASE"] = (site.path / "passphrase").read_text()
@@ -212,7 +210,6 @@ def follow_a_restore(site: Site, page: Page, console: Console) -> None:
     assert page.evaluate("window.wasNotReloaded")
 
 
-@pytest.mark.hours
 def test_page_says_when_it_waits_and_when_it_is_stale(site: Site, shop: str, page: Page) -> None:
     site.run("backup")
     page.clock.install()
@@ -307,6 +304,7 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
     return [f"{path}?{urlencode(arguments)}" for path, arguments in pages]
 
 
+@pytest.mark.slow
 def test_every_page_is_accessible_and_shows_names_as_text_and_no_values(site: Site, api: MemoryApi, page: Page) -> None:
     addresses = make_history(site, api)
     texts = {}

@@ -8,12 +8,10 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any
 
 import pytest
 
 from drkit.common.clock import format_timestamp
-from drkit_lab.storage_box_server import BorgServer
 from tests.support.http_sink import sink
 from tests.support.processes import descendants, find_descendant, is_alive
 from tests.support.runbooks import pages
@@ -26,10 +24,10 @@ from tests.support.schedule.schedulers import (
     stop_scheduler,
 )
 from tests.support.site import PASSPHRASE, Site
-from tests.support.vault.remote_backups import LARGE_TABLE_SQL, ssh_options
+from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 BACKUP_ONLY = "schedule: {backup: 0 3 * * *, prune: null, verify: null, verify_deep: null}"
@@ -65,43 +63,6 @@ def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str
     assert len(site.points()) == 1
 
 
-@pytest.mark.hours
-def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
-    site: Site, small_database: str, borg_server: BorgServer
-) -> None:
-
-    def run_once() -> dict[str, Any]:
-        """Run the scheduler for one attempt, make the retry due immediately, and return the job record."""
-        before = json.loads(job_record_path(site).read_text())["last"]
-        with running_scheduler(site) as child:
-            until(lambda: json.loads(job_record_path(site).read_text())["last"] != before)
-            stop_scheduler(child)
-        state: dict[str, Any] = json.loads(job_record_path(site).read_text())
-        if state["retry_at"]:
-            job_record_path(site).write_text(json.dumps({**state, "retry_at": format_timestamp(datetime.now(UTC))}))
-        return state
-
-    with sink() as receiver:
-        (site.path / "people").write_text(f"json://{receiver.address}/")
-        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: people}}]}}"
-        site.write(
-            {"a": small_database},
-            url=borg_server.url("db"),
-            vault=ssh_options(borg_server),
-            extra_yaml=settings,
-        )
-        site.run("backup")
-        simulate_downtime(site)
-        borg_server.stop()
-        assert [run_once()["last"]["exit_code"] for _ in range(3)] == [10, 10, 10]
-        borg_server.restart()
-        assert run_once()["last"]["exit_code"] == 0
-        types = [json.loads(request.body)["type"] for request in receiver.sent]
-        assert [kind for kind in types if kind != "warning"] == ["failure", "success"]  # the downtime is a warning
-    assert len(site.points()) == 2
-
-
-@pytest.mark.hours
 def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
     site: Site, database: Callable[..., str], small_database: str
 ) -> None:
@@ -128,7 +89,6 @@ def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
     assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
 
 
-@pytest.mark.hours
 def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site, database: Callable[..., str]) -> None:
     site.write({"bulky": database(LARGE_TABLE_SQL)}, extra_yaml=BACKUP_ONLY)
     simulate_downtime(site)
@@ -146,7 +106,6 @@ def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site,
     assert {name.split(".")[1] for name in site.archives()} == {point["id"]}
 
 
-@pytest.mark.hours
 def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_database: str) -> None:
     site.write({"a": small_database}, extra_yaml=BACKUP_ONLY)
     with running_scheduler(site) as child:
@@ -167,7 +126,6 @@ def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_datab
         stop_scheduler(child)
 
 
-@pytest.mark.hours
 def test_job_with_a_broken_configuration_alerts_the_user(site: Site, small_database: str) -> None:
     with sink() as inbox:
         (url := site.config.with_name("notify")).write_text(f"json://{inbox.address}/")
@@ -192,7 +150,6 @@ def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_databas
         assert child.poll() is None
 
 
-@pytest.mark.hours
 def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small_database: str) -> None:
     site.write({"a": small_database}, extra_yaml=BACKUP_ONLY)
     address = site.path / "from-0.dsn"

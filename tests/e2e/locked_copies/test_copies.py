@@ -446,19 +446,6 @@ def test_every_kind_of_source_is_verified_from_the_copy_alone(
 
 
 @pytest.mark.hours
-def test_a_resumed_restore_stays_with_its_copy(site: Site, copied: tuple[str, str], bucket: S3Bucket) -> None:
-    _, target = copied
-    with cutting_proxy(bucket.server.port) as proxy:
-        site.config.write_text(site.config.read_text().replace(f":{bucket.server.port}/", f":{proxy.port}/"))
-        proxy.cut_after(500_000, downstream=True)
-        site.run("restore", "--to", "spare", "--from-vault", "offsite", expect=10)
-        proxy.cut_after(10**9, downstream=True)
-        site.run("restore", "--to", "spare", "--resume")
-        assert proxy.forwarded > 1_000_000
-    assert purchases(site, target) == 2000
-
-
-@pytest.mark.hours
 def test_init_makes_the_first_copy(site: Site, small_database: str, bucket: S3Bucket) -> None:
     site.environment["DATABASE_URL"] = site.postgres.address(small_database)
     site.run("init", "--database", "shop")

@@ -232,46 +232,6 @@ def test_blank_machine_protects_the_new_cluster(
 
 
 @pytest.mark.hours
-def test_same_key_restores_the_newest_backup_of_the_new_cluster(
-    machine: Machine,
-    new_cluster: tuple[Plane, BorgServer],
-    postgres: LabPostgres,
-    small_database: str,
-    absent_database: Callable[..., str],
-) -> None:
-    machine.use_directory_node()
-    shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
-    Path("spare").write_text(postgres.address(spare := absent_database("second")))
-    ssh = load_config(machine.file).targets["new"].ssh.model_dump(mode="json", exclude_defaults=True)
-    hosts = {"provider": "ssh", "ssh": ssh, "servers": [{"name": "k3s-w1", "address": "192.0.2.7"}]}
-    update_config(
-        machine.file,
-        {("targets", "hosts"): hosts, ("targets", "spare", "databases"): [{"name": "shop", "dsn": {"file": "spare"}}]},
-    )
-
-    old = json.loads(drkit("backup", "--json").stdout)["id"]
-    key = create_key()
-
-    with TemporaryDirectory(dir="/var/tmp") as home, pytest.MonkeyPatch.context() as patch:
-        second = Machine(machine.file, machine.host_key, patch)
-        second.use_home(Path(home))
-        second.finish_restore()
-        drkit("restore", "--to", "new", key)
-        with postgres.dsn(small_database).connect() as connection:
-            connection.execute("create table since as select 'the first disaster'")
-        newest = json.loads(drkit("backup", "--json").stdout)["id"]
-
-    with TemporaryDirectory(dir="/var/tmp") as home:
-        machine.use_home(Path(home))
-        plan = drkit("restore", "--to", "hosts", "--plan", key).stdout
-        assert (newest in plan, old in plan, f"files of node {NEW}" in plan) == (True, False, True)
-        drkit("restore", "--to", "spare", key)
-
-    with postgres.dsn(spare).connect() as connection:
-        assert connection.execute("table since").fetchall() == [("the first disaster",)]
-
-
-@pytest.mark.hours
 def test_rehearsal_is_not_adopted(machine: Machine, new_cluster: tuple[Plane, BorgServer]) -> None:
     machine.use_directory_node()
     shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")

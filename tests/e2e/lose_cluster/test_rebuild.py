@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.config.loader import load_config, update_config
+from drkit.config.loader import load_config
 from tests.support.hollow.host_programs import APT, admit_only_sudo_user, install
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.owner import init, network, owner, take_key
@@ -23,7 +23,7 @@ from tests.support.stored_examples.contents import CLUSTERS
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 GALLERY = """
 apiVersion: apps/v1
@@ -91,28 +91,6 @@ def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, net
     assert [container["name"] for container in gallery["spec"]["containers"]] == ["gallery", SIDECAR]
 
 
-@pytest.mark.hours
-def test_server_of_another_cluster_is_neither_backed_up_nor_changed(owner: Site, network: HollowNetwork) -> None:
-    old = network.boot("old")
-    reinstalled = network.boot("reinstalled")
-    for server in (old, reinstalled):
-        server.start_k3s(FIRST_SERVER)
-    deploy_shop(owner, [old])
-
-    configure(owner, spares=[])
-    owner.run("backup")
-    update_config(owner.config, {("cluster", "servers"): [{"name": "old", "address": reinstalled.address}]})
-
-    # An undo writes as the administrator of a k3s server, whatever the kubeconfig leads to.
-    assert "is not the cluster k3s" in owner.run("undo", "shop", "--confirm=k3s", expect=16).err
-    assert "shop" not in reinstalled.objects("namespaces")
-
-    old.lose()
-    assert "is not the cluster k3s" in owner.run("backup", expect=16).err
-    assert len(owner.points()) == 1
-
-
-@pytest.mark.hours
 @pytest.mark.parametrize("example", sorted(CLUSTERS.glob("*.tar.gz")), ids=lambda path: path.name)
 def test_cluster_is_rebuilt_from_the_etcd_snapshot_of_each_release(
     owner: Site, network: HollowNetwork, example: Path

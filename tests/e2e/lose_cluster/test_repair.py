@@ -26,11 +26,12 @@ from tests.support.waiting import until
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 AWAIT_BLOG = AWAIT_SHOP.replace("shop", "blog")
 
 
+@pytest.mark.slow
 def test_worker_and_control_plane_are_replaced_one_after_the_other(owner: Site, network: HollowNetwork) -> None:
     server, worker = start_shop(owner, network)
     new_server = network.boot("new-server")
@@ -120,7 +121,6 @@ def test_only_node_keeps_what_is_newer_than_its_datastore(owner: Site, network: 
     assert [file.read_text() for file in owner.path.glob("previous/**/snap/db")] == ["garbage\n"]
 
 
-@pytest.mark.hours
 def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site, network: HollowNetwork) -> None:
     server, worker = start_shop(owner, network)
     configure(owner, spares=[])
@@ -149,7 +149,6 @@ def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site,
     assert server.run("cat /var/lib/rancher/k3s/server-before-*/etcd/member/snap/db") == "garbage\n"
 
 
-@pytest.mark.hours
 def test_intact_datastore_is_not_replaced(owner: Site, network: HollowNetwork) -> None:
     server, _worker = start_shop(owner, network)
     configure(owner, spares=[])
@@ -179,7 +178,6 @@ def test_intact_datastore_is_not_replaced(owner: Site, network: HollowNetwork) -
     assert f"no longer has the address {old}" in refusal_after(f"echo garbage >{ETCD_FILE}; {renumbered}", "true")
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("fails_again", draw([False, True], 1))
 def test_interrupted_repair_is_given_up_once_the_server_has_recovered(
     owner: Site, network: HollowNetwork, *, fails_again: bool
@@ -209,7 +207,6 @@ def test_interrupted_repair_is_given_up_once_the_server_has_recovered(
     assert "newer" in server.objects("configmaps")
 
 
-@pytest.mark.hours
 def test_etcd_is_not_reset_from_a_damaged_member(owner: Site, network: HollowNetwork) -> None:
     intact, damaged = (network.boot(name) for name in ("intact", "damaged"))
     intact.start_k3s(FIRST_SERVER)
@@ -225,7 +222,6 @@ def test_etcd_is_not_reset_from_a_damaged_member(owner: Site, network: HollowNet
     assert "reset etcd on intact" in owner.run("restore", "--node=damaged", "--plan").out
 
 
-@pytest.mark.hours
 def test_full_etcd_is_named(owner: Site, network: HollowNetwork) -> None:
     server = network.boot("server")
 
@@ -284,7 +280,6 @@ def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_any_phase(owner: 
     assert third.objects("configmaps").keys() >= {"one", "two"}
 
 
-@pytest.mark.hours
 def test_repair_of_a_worker_is_killed_in_any_phase(owner: Site, network: HollowNetwork) -> None:
     server, worker = start_shop(owner, network)
     spare = network.boot("spare")

@@ -14,7 +14,7 @@ from tests.support.runbooks import guide
 from tests.support.site import Site, finish
 from tests.support.user_tests import python_example, start_pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +71,6 @@ def test_migration_is_tried_on_the_backup_only_with_the_option(site: Site, small
     assert not Path(Path("socket").read_text()).parent.exists()
 
 
-@pytest.mark.hours
 def test_scratch_database_has_its_settings_and_ends_after_an_error(site: Site, small_database: str) -> None:
     with site.connect(small_database) as connection:
         connection.execute("create schema sales; create table sales.offer as select 7")
@@ -92,7 +91,6 @@ def test_scratch_database_has_its_settings_and_ends_after_an_error(site: Site, s
     assert not sockets.parent.exists()
 
 
-@pytest.mark.hours
 def test_refusals_and_partial_failures_raise(site: Site, small_database: str) -> None:
     api.backup("databases", keep="90d")
 

@@ -18,10 +18,9 @@ from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, mongo_server, server, sql_server, use_programs
 from tests.support.restore.step_runner import MANIFESTS
-from tests.support.stages import variants
 from tests.support.vault.verify_source import ContentReport
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 REVERTED = "the previous data is in place"
@@ -59,7 +58,7 @@ def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
     assert reason.endswith(REVERTED), reason
 
 
-@pytest.mark.parametrize("preset", variants(["mariadb", "mysql"], main=["mariadb"]))
+@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
 def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     root = (preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N")
     read = (preset, "-uapp", "-papp", "my shop", "-e", "SET ROLE reader; SELECT * FROM recent; CALL total()")
@@ -86,7 +85,6 @@ def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
             assert pod.run(*root, "my shop", stdin="INSERT INTO orders (id) VALUES (4); SELECT * FROM `log (1)`") == "4"
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.release)])
 def test_sql_server_keeps_its_data_if_the_load_fails(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     def sql(script: str) -> str:
@@ -174,7 +172,6 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
     assert not pod.warnings
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("replica_set", [False, True])
 def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
     with mongo_server(pod, tmp_path / "old", replica_set=replica_set) as login:

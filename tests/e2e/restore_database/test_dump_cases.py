@@ -34,9 +34,8 @@ from tests.support.postgres.dump_routes import (
     verify_deep,
 )
 from tests.support.postgres.standby import standby
-from tests.support.stages import variants
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 INVOICES = "create table invoice (id serial primary key); insert into invoice select from generate_series(1, 100);"
@@ -72,13 +71,13 @@ _ROUTES = draw([("pod", True), ("dsn", True), ("workload", False)], 1)
 _OTHER_CASES = [item for item in each_case_by(*_ROUTES) if item not in _MAIN_CASES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("case", "route", "exists"), _MAIN_CASES)
 def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool) -> None:
     """``test_deep_verification`` loads each case into a new database."""
     assert_restored(case, old_server, new_server, route=route, exists=exists)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(("case", "route", "exists"), _OTHER_CASES)
 def test_other_case_or_route_is_restored(
     old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool
@@ -89,13 +88,12 @@ def test_other_case_or_route_is_restored(
 _VERIFIED_CASES = sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects"})
 
 
-@pytest.mark.parametrize("case", variants(_VERIFIED_CASES, main=_VERIFIED_CASES[::12]))
+@pytest.mark.parametrize("case", _VERIFIED_CASES)
 def test_deep_verification(old_server: CaseServer, case: str) -> None:
     assert_verified(case, old_server)
 
 
 @both_routes
-@pytest.mark.hours
 def test_server_settings_apply_and_tablespaces_fall_back(
     old_server: CaseServer, new_server: CaseServer, route: str
 ) -> None:
@@ -211,7 +209,6 @@ def test_newer_client_programs(lab_directory: Path, monkeypatch: pytest.MonkeyPa
         assert verify_deep(backup).problems == ()
 
 
-@pytest.mark.hours
 def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create(f"{INVOICES} create unlogged table basket (id serial); insert into basket default values")
     old_server.sql("create database drkit_drill", "postgres")
@@ -246,7 +243,6 @@ def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
     assert new_server.sql("select count(*) from pg_subscription") == [(1,)]
 
 
-@pytest.mark.hours
 def test_client_in_the_staging_database_is_not_called_a_restore(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create()
     new_server.clear()
@@ -269,7 +265,6 @@ def test_server_failure_is_not_a_refused_object(old_server: CaseServer, new_serv
     assert new_server.databases() == []
 
 
-@pytest.mark.hours
 def test_exhausted_resource_is_not_a_refused_object(old_server: CaseServer, new_server: CaseServer) -> None:
     """The target allows no temporary files, and only a superuser can lift that limit."""
     on_target = f"inet_server_port() = {new_server.postgres.port}"
@@ -286,6 +281,7 @@ def test_exhausted_resource_is_not_a_refused_object(old_server: CaseServer, new_
             back_up(old_server.access()).restore(new_server.access(user="shop"))
 
 
+@pytest.mark.slow
 @both_routes
 def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path: Path, route: str) -> None:
     new_server.create("""create procedure fail(code text) language plpgsql
@@ -302,6 +298,7 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.slow
 @both_routes
 @pytest.mark.parametrize(
     "limit", ["cluster.sql.session.MAX_OUTPUT_BYTES", "sources.postgres.dump_format._MAX_TOC_BYTES"]
@@ -321,6 +318,7 @@ def test_errors_and_toc_are_bounded(
         backup.restore(new_server.access(route))
 
 
+@pytest.mark.slow
 def test_other_roles_cannot_use_the_staging_database(old_server: CaseServer, new_server: CaseServer) -> None:
     old_server.create(f"{INVOICES} create table job as select 'shop'::regrole")
     backup = back_up(old_server.access())
@@ -336,7 +334,6 @@ def test_other_roles_cannot_use_the_staging_database(old_server: CaseServer, new
 
 
 @pytest.mark.parametrize("change", ["delete from paint where amount = 1", "update paint set amount = 0"])
-@pytest.mark.hours
 def test_changed_partitions_are_detected(old_server: CaseServer, change: str) -> None:
     old_server.create(CASES["unusual_storage"])
     target = back_up(old_server.access()).target(old_server.access())
@@ -417,7 +414,6 @@ def test_single_table_is_not_committed_before_the_checksum_matches(old_server: C
 
 
 @both_routes
-@pytest.mark.hours
 def test_other_encoding(old_server: CaseServer, new_server: CaseServer, route: str) -> None:
     old_server.create(
         """create table "Maße" as select 'größer' as "Höhe" """, "template template0 encoding LATIN1 locale 'C'"

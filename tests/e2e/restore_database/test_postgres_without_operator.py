@@ -31,7 +31,7 @@ from tests.support.runbooks import guide
 from tests.support.vault.memory_vault import store_source
 from tests.support.vault.verify_source import ContentReport, verify_source
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 DATABASES = "select string_agg(datname, ' ' order by datname) from pg_database where datname !~ '^template'"
 AWKWARD = r"""
@@ -115,7 +115,6 @@ def test_server_comes_back_after_its_image_has_initialized_it(
     assert PASSWORD not in str(pod.commands) + str(backup.sources)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("has_superuser", [True, False])
 def test_bitnami(pod: CommandPod, postgres: LabPostgres, *, has_superuser: bool) -> None:
     password = " it's \\n $old\n"
@@ -148,7 +147,6 @@ def test_bitnami(pod: CommandPod, postgres: LabPostgres, *, has_superuser: bool)
         assert run_psql(pod, f"table t; {DATABASES}", "shop", password=password) == "1\npostgres shop"
 
 
-@pytest.mark.hours
 def test_custom_image_without_variables(pod: CommandPod, postgres: LabPostgres) -> None:
     """The container runs as root, the server admits only its own user, and its programs are not on the path."""
     with postgres_server(pod, postgres.bin_dir, superuser=server_user(), local="peer") as directory:
@@ -177,7 +175,6 @@ def test_login_of_the_guide(pod: CommandPod, postgres: LabPostgres) -> None:
         probe(pod, **settings)
 
 
-@pytest.mark.hours
 def test_copy_goes_into_its_own_pod_and_never_onto_the_originals_disk(pod: CommandPod, postgres: LabPostgres) -> None:
     options: dict[str, Any] = {"only": ("database/shop/",), "namespaces": (("shop", "copy"),)}
     with postgres_server(pod, postgres.bin_dir):

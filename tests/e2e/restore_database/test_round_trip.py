@@ -14,7 +14,7 @@ from tests.support.postgres.schemas import COMPLEX_SCHEMA
 from tests.support.site import Site
 from tests.support.vault.retention import KEEP_ONE_DAY
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 def test_restore_creates_a_missing_database_with_rows_views_and_sequences(
@@ -75,7 +75,6 @@ def test_deep_verification_is_recorded_in_the_vault(site: Site, small_database: 
     assert site.run("status", "--json", expect=24).json()["sources"][0]["verified_at"] is not None
 
 
-@pytest.mark.hours
 def test_content_fingerprints_match_after_a_restore(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -98,7 +97,6 @@ def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site
     site.run("extract", "--output", "out", "databases", expect=14)
 
 
-@pytest.mark.hours
 def test_restore_at_a_time_takes_the_newest_at_or_before_it(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -241,7 +239,6 @@ def test_database_owner_privileges_settings_and_comment_are_restored(
             server.execute("drop role if exists lodger")
 
 
-@pytest.mark.hours
 def test_schema_privileges_and_rows_are_restored_in_parallel_and_in_place(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:

@@ -31,7 +31,7 @@ from tests.support.site import Site
 from tests.support.vault.verify_source import ContentReport, verify_source
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ def test_missing_server_is_downloaded_once(pod: CommandPod, downloads: Path) -> 
 @pytest.mark.parametrize(
     ("preset", "series"),
     [
-        pytest.param("mariadb", "11.8", marks=pytest.mark.hours),
+        ("mariadb", "11.8"),
         pytest.param("mariadb", "10.11", marks=pytest.mark.release),
         pytest.param("mysql", "8.4", marks=pytest.mark.release),
         pytest.param("mongodb", "8.0", marks=pytest.mark.release),
@@ -109,7 +109,6 @@ def test_dump_loads_into_a_downloaded_server(pod: CommandPod, downloads: Path, p
     assert downloaded_bin_dirs() == [downloads / f"{preset}-{series}/bin"]
 
 
-@pytest.mark.hours
 def test_version_that_does_not_exist_leaves_nothing(downloads: Path) -> None:
     with pytest.raises(PreflightFailed, match=r"cannot download Redis 99\.9 from conda-forge: .*"):
         ensure_download(server_download("redis-server", "99.9"))
@@ -117,7 +116,6 @@ def test_version_that_does_not_exist_leaves_nothing(downloads: Path) -> None:
     assert [path.name for path in downloads.iterdir()] == ["locks"]
 
 
-@pytest.mark.hours
 def test_postgresql_is_downloaded_with_its_extension(site: Site, small_database: str, downloads: Path) -> None:
     site.write({"shop": small_database})
     with site.connect(small_database) as connection:
@@ -132,6 +130,7 @@ def test_postgresql_is_downloaded_with_its_extension(site: Site, small_database:
     assert "downloading PostgreSQL 17 with pgvector" in site.run("verify", "--deep").err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", [BUBBLEWRAP, LANDLOCK])
 def test_dump_reaches_no_file_and_no_network(
     pod: CommandPod, lab_directory: Path, monkeypatch: pytest.MonkeyPatch, mechanism: str
@@ -188,7 +187,6 @@ def test_own_commands_are_never_run(pod: CommandPod) -> None:
 
 
 @pytest.mark.docker
-@pytest.mark.hours
 @pytest.mark.timeout(COLD_START_SECONDS)
 def test_image_of_the_source_replaces_missing_programs(
     pod: CommandPod, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
@@ -203,7 +201,6 @@ def test_image_of_the_source_replaces_missing_programs(
     assert not docker_engine.containers.list(all=True, filters={"label": LABEL, "ancestor": image})
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("megabytes", [20, 80, 150])
 def test_small_disk_is_not_blamed_on_postgresql(
     site: Site, database: Callable[..., str], lab_directory: Path, megabytes: int

@@ -8,7 +8,7 @@ import pytest
 from tests.support.site import Site, finish
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 ROWS = "create table item as select generate_series(1, 100) id;"
 TRAP = """
 create function ok(int) returns bool language plpgsql immutable as $$ begin
@@ -40,10 +40,7 @@ def test_broken_database_is_given_up(site: Site, database: Callable[..., str], s
     assert "\N{REPLACEMENT CHARACTER}" not in out
 
 
-@pytest.mark.hours
-@pytest.mark.parametrize(
-    "option", ["--give-up=database/blog", pytest.param("--allow-data-loss", marks=pytest.mark.hours)]
-)
+@pytest.mark.parametrize("option", ["--give-up=database/blog", "--allow-data-loss"])
 def test_running_load_is_given_up(site: Site, database: Callable[..., str], spare: dict[str, str], option: str) -> None:
     site.write({"blog": database(ROWS + TRAP.format("pg_sleep(600)")), "shop": database(ROWS)}, targets=spare)
     site.run("backup")
@@ -56,7 +53,6 @@ def test_running_load_is_given_up(site: Site, database: Callable[..., str], spar
     assert count(site, spare["shop"]) == 100
 
 
-@pytest.mark.hours
 def test_long_comment_fails_only_its_database(site: Site, database: Callable[..., str]) -> None:
     comment = "do $$ begin execute format('comment on database %I is %L', "
     comment += "current_database(), repeat(chr(1), 11500000)); end $$"
@@ -83,7 +79,6 @@ def test_all_commands_name_an_emptied_table(site: Site, database: Callable[..., 
     assert "is not empty" in site.run("restore", "--to", "spare", "--point", good, "--plan", expect=16).out
 
 
-@pytest.mark.hours
 def test_missing_secret_fails_only_its_database(
     site: Site, database: Callable[..., str], spare: dict[str, str]
 ) -> None:

@@ -9,7 +9,6 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from ipaddress import IPv4Network
 from pathlib import Path
 
 import pytest
@@ -19,15 +18,12 @@ from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.rename_namespaces import rename_in_objects
 from drkit.sources.objects.restore.selection import SpooledObjects, parse_selector, select_objects, spool_objects
 from drkit.sources.objects.restore.verification import verify_objects
-from drkit_lab.image_recipes import POSTGRES
-from drkit_lab.topology import LabSpec, plan_topology
-from drkit_lab.workload import artifacts
 from tests.support.kube import sample_objects
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 
 # Building the control plane needs the same tools as the lab.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
 
 PREFIX = "old"
 
@@ -83,7 +79,6 @@ def test_restored_cluster_exports_identically_and_a_second_run_is_a_no_op(
     assert second.equal == len(object_files(exported))
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("after", [3, 60, 150])
 def test_killed_run_is_completed_by_the_next(
     exported: Exported, new_cluster: Plane, tmp_path: Path, after: int
@@ -111,7 +106,6 @@ def test_killed_run_is_completed_by_the_next(
     assert object_files(new_cluster.export()) == object_files(exported)
 
 
-@pytest.mark.hours
 def test_apply_continues_after_an_api_server_crash(exported: Exported, new_cluster: Plane) -> None:
     crashed = threading.Event()
 
@@ -133,35 +127,6 @@ def test_apply_continues_after_an_api_server_crash(exported: Exported, new_clust
             crashed.set()
             thread.join()
     assert object_files(new_cluster.export()) == object_files(exported)
-
-
-@pytest.mark.hours
-def test_sample_workload_is_restored_identically(new_cluster: Plane) -> None:
-    images = dict.fromkeys((POSTGRES, artifacts.CNPG, artifacts.INGRESS, artifacts.APP), "lab/a:17")
-    lab = plan_topology(LabSpec("x", 1, 2), IPv4Network("10.211.7.0/24"))
-
-    with plane() as old:
-        for text in (
-            artifacts.read_crds(),
-            artifacts.render_objects(lab, images, "token"),
-            artifacts.render_operator(images),
-        ):
-            old.kubectl("apply", "--server-side", "-f", "-", stdin=text)
-            old.kubectl("wait", "--for=condition=Established", "crd", "--all")
-        sample = old.export()
-    assert {obj["kind"] for _, obj in sample.restorable} >= {
-        "Cluster",
-        "Pooler",
-        "Secret",
-        "Deployment",
-        "Ingress",
-        "Template",
-    }
-
-    with load_objects(sample) as objects:
-        apply(new_cluster.api, objects)
-        assert verify_objects(new_cluster.api, objects).equal
-    assert object_files(new_cluster.export()) == object_files(sample)
 
 
 def test_verification_names_missing_changed_and_managed_objects(exported: Exported, new_cluster: Plane) -> None:

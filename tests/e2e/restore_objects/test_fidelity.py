@@ -36,7 +36,7 @@ from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
 
 PAUSED = "/apis/apps/v1/namespaces/kube-public/deployments/paused"
 INGRESSES = "/apis/networking.k8s.io/v1/namespaces/shop/ingresses"
@@ -291,6 +291,7 @@ def test_comparison_reports_exactly_the_unrestorable_fields(exported: Exported, 
     }
 
 
+@pytest.mark.slow
 def test_pod_security_is_not_lifted_for_controllers(exported: Exported, new_cluster: Plane) -> None:
     kind, pod = next(item for item in exported.restorable if fields.name(item[1]) == "root")
     namespace = select_objects(exported.restorable, [parse_selector("manifests/-/Namespace/shop")])
@@ -318,7 +319,6 @@ def test_bindings_in_a_living_cluster_are_never_changed(exported: Exported, new_
     assert new_cluster.api.get(f"{CLAIMS}/photos")["spec"]["volumeName"] == "current"
 
 
-@pytest.mark.hours
 def test_limits_wait_for_a_late_binding(exported: Exported, monkeypatch: pytest.MonkeyPatch) -> None:
     """The LimitRange forbids every update of the claim, also the one that binds it."""
     monkeypatch.setattr("drkit.sources.objects.restore.readiness._POD_SECONDS", 0.0)

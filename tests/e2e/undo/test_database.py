@@ -27,7 +27,7 @@ from tests.support.processes import descendants, find_descendant, is_alive
 from tests.support.site import Site, finish
 from tests.support.vault import borg_segments
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 UNDO = ("undo", "database/shop", "--confirm", "shop")
 
@@ -54,6 +54,7 @@ def query(site: Site, statement: str = "table note", database: str = "shop") -> 
         return cursor.fetchall()[0][0] if cursor.description else None
 
 
+@pytest.mark.slow
 def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
     query(shop, "select pg_create_logical_replication_slot('reporting', 'pgoutput')")
     with shop.connect("shop") as client:
@@ -180,7 +181,6 @@ def test_psql_reads_a_backup_and_leaves_no_server(shop: Site) -> None:
     assert shop.run("backups", "psql", "--", "-At", "-c", interrupt, "-c", "table note").out == "oops\n"
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("ending", [signal.SIGHUP, signal.SIGTERM, signal.SIGKILL])
 def test_scratch_server_of_psql_ends_with_drkit(shop: Site, ending: signal.Signals) -> None:
     found = shop.path / "directory"
@@ -201,7 +201,6 @@ def test_scratch_server_of_psql_ends_with_drkit(shop: Site, ending: signal.Signa
     assert not directory.exists()
 
 
-@pytest.mark.hours
 def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
     (good,) = shop.points()
     for statement in ("delete from note", "insert into note values ('other')"):
@@ -213,7 +212,6 @@ def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
     assert not shop.run("status", "accept", "--json").json()["losses"]
 
 
-@pytest.mark.hours
 def test_undo_to_a_smaller_state_raises_no_alarm(shop: Site) -> None:
     (good,) = shop.points()
     query(shop, "insert into note select 'spam' from generate_series(1, 100)")
@@ -223,7 +221,6 @@ def test_undo_to_a_smaller_state_raises_no_alarm(shop: Site) -> None:
     assert not shop.run("status", "accept", "--json").json()["losses"]
 
 
-@pytest.mark.hours
 def test_resumed_undo_ends_the_alarm_too(shop: Site) -> None:
     (good,) = shop.points()
     query(shop, "delete from note")
@@ -239,7 +236,6 @@ def test_resumed_undo_ends_the_alarm_too(shop: Site) -> None:
     assert not shop.run("status", "accept", "--json").json()["losses"]
 
 
-@pytest.mark.hours
 def test_copy_table_and_dropped_database(shop: Site) -> None:
     query(shop, "create database staging template shop", "postgres")
     assert "the previous staging is kept" in shop.run(*UNDO, "--as", "staging").out
@@ -262,7 +258,6 @@ def test_failed_swap_changes_nothing_and_can_be_resumed(shop: Site) -> None:
     assert query(shop) == "good"
 
 
-@pytest.mark.hours
 def test_staging_keeps_its_owner_and_settings(shop: Site) -> None:
     query(
         shop,
@@ -288,7 +283,6 @@ def test_staging_keeps_its_owner_and_settings(shop: Site) -> None:
     assert query(shop, "select datdba::regrole::text from pg_database where datname = 'shop'") == "app"
 
 
-@pytest.mark.hours
 def test_database_with_pg_cron_is_restored_as_the_hint_says(tmp_path: Path, lab_directory: Path) -> None:
     settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": "shop"}
     with start_server(lab_directory, versions.DEFAULT, **settings) as server:
@@ -305,7 +299,6 @@ def test_database_with_pg_cron_is_restored_as_the_hint_says(tmp_path: Path, lab_
         assert query(site, "select command from cron.job") == "vacuum"
 
 
-@pytest.mark.hours
 def test_uninstall_leaves_a_running_undo_alone(shop: Site) -> None:
     waiting = "select count(*) from pg_locks where not granted"
 

@@ -22,10 +22,11 @@ from drkit.restore.workloads.gate_steps import connected_addresses
 from drkit.sources.objects.restore.steps import RestoreOwners
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.request import RestoreRequest
+from tests.support.draws import draw
 from tests.support.lab.live_wiki import CNPG, DEPLOYMENTS, WIKI, LiveWiki, definition, live_wiki
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 LOGIN = f"{WIKI}/secrets/login"
 ALL_KINDS = ("manifests", "volumes", "command", "database", "globals")
@@ -139,8 +140,7 @@ def delete_namespace(wiki: LiveWiki) -> None:
     until(lambda: get_if_exists(wiki.api, WIKI) is None)
 
 
-@pytest.mark.hours
-@pytest.mark.parametrize("is_backed_up", [False, True])
+@pytest.mark.parametrize("is_backed_up", draw([False, True], 1))
 def test_namespace_that_was_recreated_empty_goes_back_before_its_loss(wiki: LiveWiki, is_backed_up: bool) -> None:
     delete_namespace(wiki)
     wiki.deploy()
@@ -171,7 +171,6 @@ def test_namespace_that_was_recreated_empty_goes_back_before_its_loss(wiki: Live
     assert {source.point for source in preview.sources} == {newest}
 
 
-@pytest.mark.hours
 def test_deleted_cluster_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
     wiki.write("good")
     wiki.back_up(*ALL_KINDS)
@@ -184,7 +183,6 @@ def test_deleted_cluster_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
     assert wiki.query() == "good"
 
 
-@pytest.mark.hours
 def test_deleted_cluster_comes_back_with_its_secrets(wiki: LiveWiki) -> None:
     wiki.write("good")
     wiki.api.create(f"{WIKI}/secrets", {"metadata": {"name": "db-superuser"}, "stringData": {"password": "known"}})
@@ -202,7 +200,6 @@ def test_deleted_cluster_comes_back_with_its_secrets(wiki: LiveWiki) -> None:
     assert wiki.query() == "good"
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     "name", ["manifests/-/CustomResourceDefinition/certificates.example.org", "wiki/certificate/a"]
 )
@@ -229,7 +226,6 @@ def test_deleted_definition_comes_back_with_its_objects_and_their_secrets(wiki: 
     }
 
 
-@pytest.mark.hours
 def test_namespace_whose_only_volume_is_gone_is_not_called_restored(wiki: LiveWiki) -> None:
     good = wiki.back_up(*ALL_KINDS, "topology")
     wiki.api.delete(f"{DEPLOYMENTS}/web")

@@ -42,7 +42,7 @@ from tests.support.lab.live_wiki import DEPLOYMENTS, NODE, WIKI, LiveWiki, live_
 from tests.support.lab.wiki_applications import PodApplication, reapplying, running_as_pods
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 ALL_KINDS = ("database", "globals", "manifests", "volumes", "command")
 METRICS_CLAIM = "data-prometheus-0"

@@ -38,7 +38,7 @@ from tests.support.lab.flux import pending_request
 from tests.support.lab.gitops_undo import BeforeStep, config_map, follow, repeating, run_rebuild_steps, undo
 from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, LiveWiki, live_wiki
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 THEME = config_map("theme")
 MENU = config_map("menu")
@@ -252,7 +252,7 @@ def rebuild(
     return tasks
 
 
-@pytest.mark.parametrize("mode", [pytest.param("etcd", marks=pytest.mark.hours), "manifests"])
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
 def test_rebuild_resumes_only_what_would_apply_the_same(
     wiki: LiveWiki, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,7 +276,6 @@ def test_rebuild_resumes_only_what_would_apply_the_same(
     follow(wiki, *tasks)
 
 
-@pytest.mark.hours
 def test_rebuild_resumes_nothing_without_git_or_for_an_earlier_time(
     wiki: LiveWiki, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,7 +29,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, LiveWiki, live_wiki
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 CHART = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts/gallery"
 JOB = "/apis/batch/v1/namespaces/kube-system/jobs/helm-install-gallery"

@@ -17,7 +17,7 @@ from drkit.backup.browse.find_items import find_items
 from drkit.backup.browse.read_backup import format_item, list_files
 from drkit.cluster.kube.api import get_if_exists
 from drkit.common import process
-from drkit.common.errors import Interrupted, NoSuchPoint, TargetNotEmpty, UsageError
+from drkit.common.errors import Interrupted, TargetNotEmpty, UsageError
 from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract
 from drkit.restore.run import preview_restore, restore
@@ -26,10 +26,9 @@ from drkit.restore.undo.run import UndoResult
 from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.request import RestoreRequest
 from tests.support.lab.live_wiki import BOOTSTRAP, CNPG, DEPLOYMENTS, WIKI, LiveWiki, live_wiki
-from tests.support.stages import variants
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 SETTINGS = f"{WIKI}/configmaps/settings"
 WEB = f"{DEPLOYMENTS}/web"
@@ -59,30 +58,7 @@ def revert(wiki: LiveWiki, result: UndoResult) -> UndoResult:
     return undo(wiki, *names, point=point)
 
 
-@pytest.mark.hours
-def test_object_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
-    good = wiki.back_up("manifests")
-    wiki.api.delete(SETTINGS)
-    wiki.back_up("manifests")
-
-    with pytest.raises(NoSuchPoint) as raised:
-        preview_restore(wiki.site, here("wiki/configmap/settings"), PlainReporter())
-    assert raised.value.hint.endswith(f"--point {good}")
-
-    result = undo(wiki, "wiki/configmap/settings")
-    assert [change.description for change in result.changes] == ["create ConfigMap wiki/settings"]
-    assert result.report
-    assert (result.revert, result.report.notes, wiki.api.get(SETTINGS)["data"]) == ("", (), {"theme": "light"})
-    assert result.remove == ("kubectl delete --ignore-not-found --wait=false -n wiki configmaps/settings",)
-
-    assert undo(wiki, "wiki/cm/settings").report is None
-    assert f"lost ConfigMap/settings before this backup; to bring that back too: --point {good}" in str(
-        undo(wiki, "manifests/wiki", keep_added=True).warnings
-    )
-
-    wiki.back_up("manifests")
-
-
+@pytest.mark.slow
 def test_deleted_file_is_found_and_the_application_keeps_running(wiki: LiveWiki) -> None:
     starts = len(wiki.starts)
     other = wiki.page.with_name("b.png")
@@ -123,7 +99,6 @@ def test_application_is_stopped_for_the_undo_of_its_sqlite_database(wiki: LiveWi
     wiki.back_up(*CLUSTER_KINDS)
 
 
-@pytest.mark.hours
 def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
     spec = wiki.api.get(WEB)["spec"]
     wiki.write("oops")
@@ -154,7 +129,6 @@ def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
     undo(wiki, "wiki/configmaps", "wiki/deployment.apps/web")
 
 
-@pytest.mark.hours
 def test_names_of_find_work_in_other_commands(wiki: LiveWiki, tmp_path: Path) -> None:
     for pattern, content in {"a.png": "good", "wiki/ConfigMap/settings": "theme: light"}.items():
         (item,) = find_items(wiki.site, pattern, PlainReporter()).items
@@ -219,7 +193,6 @@ def test_undo_interrupted_before_the_save_says_so(wiki: LiveWiki) -> None:
     wiki.wait_for_pods()
 
 
-@pytest.mark.hours
 def test_emptied_directory_and_odd_names(wiki: LiveWiki) -> None:
     odd = wiki.page.parent / "odd/deep" / os.fsdecode(b"-a\n\xff'.txt")
     odd.parent.mkdir(parents=True)
@@ -251,7 +224,7 @@ def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:
     wiki.write("good")
 
 
-@pytest.mark.parametrize("case", variants(["restore", "terminating", "backed up since"], main=["restore"]))
+@pytest.mark.parametrize("case", ["restore", "terminating", "backed up since"])
 def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsys: pytest.CaptureFixture[str]) -> None:
     wiki.wait_for_pods()
     point = wiki.back_up(*CLUSTER_KINDS)

@@ -30,7 +30,7 @@ from tests.support.lab.live_wiki import DEPLOYMENTS, VOLUMES, WIKI, LiveWiki, li
 from tests.support.volume_site import mounted
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hours
 
 PAGES = f"{WIKI}/persistentvolumeclaims/pages"
 SETTINGS = f"{WIKI}/configmaps/settings"
@@ -77,6 +77,7 @@ def static_volume(claim: str, path: Path) -> Object:
     return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
 
 
+@pytest.mark.slow
 def test_retained_volumes_of_a_deleted_namespace_are_kept(wiki: LiveWiki) -> None:
     for claim in ("pages", "notes"):
         set_reclaim_policy(wiki, claim, "Retain")
@@ -168,6 +169,7 @@ def test_files_that_a_mount_hides_are_left_alone(wiki: LiveWiki, name: str) -> N
     wiki.write("good")
 
 
+@pytest.mark.slow
 def test_write_after_the_save_is_saved_too(wiki: LiveWiki, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program on the node itself is not stopped."""
     run = MergeFiles.run
@@ -208,7 +210,6 @@ def test_file_is_not_deleted_while_its_save_shares_a_damaged_chunk(wiki: LiveWik
     wiki.back_up(*ALL_KINDS)
 
 
-@pytest.mark.hours
 def test_deleted_directory_of_a_bound_claim_comes_back(wiki: LiveWiki) -> None:
     shutil.rmtree(wiki.directory / "pages")
 
@@ -217,7 +218,6 @@ def test_deleted_directory_of_a_bound_claim_comes_back(wiki: LiveWiki) -> None:
     assert wiki.page.read_text() == "good"
 
 
-@pytest.mark.hours
 def test_volume_that_never_becomes_quiet_is_not_changed(wiki: LiveWiki) -> None:
     class WritesAfterEachSave(PlainReporter):
         def note(self, message: str) -> None:
@@ -263,6 +263,7 @@ def test_shared_directory_stops_its_other_writers_and_leaves_inner_volumes_alone
     wiki.back_up(*ALL_KINDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["manifests/wiki", "volumes/wiki/pages", "command/wiki/notes"])
 def test_restore_to_here_overwrites_nothing(wiki: LiveWiki, name: str) -> None:
     wiki.write("newer")
