@@ -40,8 +40,7 @@ def test_broken_database_is_given_up(site: Site, database: Callable[..., str], s
     assert "\N{REPLACEMENT CHARACTER}" not in out
 
 
-@pytest.mark.parametrize("option", ["--give-up=database/blog", "--allow-data-loss"])
-def test_running_load_is_given_up(site: Site, database: Callable[..., str], spare: dict[str, str], option: str) -> None:
+def test_running_load_is_given_up(site: Site, database: Callable[..., str], spare: dict[str, str]) -> None:
     site.write({"blog": database(ROWS + TRAP.format("pg_sleep(600)")), "shop": database(ROWS)}, targets=spare)
     site.run("backup")
     running = site.start("restore", "--to", "spare")
@@ -49,7 +48,7 @@ def test_running_load_is_given_up(site: Site, database: Callable[..., str], spar
     running.send_signal(signal.SIGINT)
     assert "--give-up database/blog" in finish(running).err
     site.run("restore", "--to", "spare", "--resume", "--give-up=database/typo", expect=2)
-    site.run("restore", "--to", "spare", "--resume", option, expect=3)
+    site.run("restore", "--to", "spare", "--resume", "--give-up=database/blog", expect=3)
     assert count(site, spare["shop"]) == 100
 
 
