@@ -15,11 +15,44 @@ from drkit.sources.postgres.client.programs import find_client
 from drkit.sources.postgres.load.pg_restore import pg_restore_command, restore_environment
 from drkit_lab.storage_box_server import run_storage_box
 from tests.support.guide_reader import fill_in
+from tests.support.http_sink import sink
+from tests.support.recovery_key import KEY_FILE, take_recovery_key
 from tests.support.runbooks import document, guide
 from tests.support.site import DRKIT, Site
 from tests.support.terminal import Answers, converse
 
 pytestmark = pytest.mark.hours
+
+
+def test_quick_start_then_verification_and_the_recovery_key(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    config = site.path / ".config/drkit/drkit.yaml"
+    databases = {"shop": small_database, "shop_restored": absent_database()}
+    page = document("docs/quick-start.md")
+    address = r"postgresql://USER:PASSWORD@HOST/(\w+)"
+    page = replace(page, text=re.sub(address, lambda url: f"'{site.postgres.address(databases[url[1]])}'", page.text))
+    init, status, _accept, restore = fill_in(page, {"shop_restored": databases["shop_restored"]}).blocks
+
+    assert "AT RISK" in site.run_block(init).out
+    with sink() as receiver:
+        site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/"}
+        site.run("init", "--offsite", "--external-schedule")
+    take_recovery_key(config.parent, site.path)
+    assert site.run_block(status).out.startswith("shop: SAFE")
+    site.run_block(restore)
+    with site.connect(databases["shop_restored"]) as connection:
+        assert connection.execute("select count(*) from purchase").fetchone() == (2000,)
+    assert "RTO of a full restore   not measured" in site.run("status", "--verbose").out
+
+    site.run_runbook(guide("verify"))
+
+    pasted = {command: f"{command} --recovery-key {KEY_FILE}" for command in ("setup keys check", "setup keys open")}
+    check, recover = fill_in(guide("recovery-key"), pasted).blocks
+    site.run_block(check)
+    for name in ("drkit.yaml", "databases.passphrase", "signing.key", "signing.key.pub"):
+        config.with_name(name).unlink()
+    assert re.search(r"\d{8}T\d{6}Z-", site.run_block(recover).out)
 
 
 def test_backups_move_to_a_storage_box_as_its_guide_says(site: Site, small_database: str, tmp_path: Path) -> None:
