@@ -10,7 +10,7 @@ import re
 import shutil
 import signal
 import tempfile
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -65,7 +65,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     The shared lab runs until the end, so it comes after the tests with their own labs.
     """
-    seconds: defaultdict[str, float] = defaultdict(float)
+    seconds = Counter[str]()
     for part, duration in read_durations().items():
         seconds[part.file] += duration
 
@@ -76,7 +76,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             return True, False, 0
 
         file, _, _ = item.nodeid.partition("::")
-        return False, file in seconds, -seconds.get(file, 0)
+        return False, file in seconds, -seconds[file]
 
     items.sort(key=start_order)
 

@@ -27,9 +27,9 @@ class Part(NamedTuple):
 Durations = dict[Part, float]
 
 
-def read_durations(path: Path = FILE) -> Durations:
+def read_durations() -> Durations:
     durations = {}
-    for line in path.read_text(encoding="utf-8").splitlines():
+    for line in FILE.read_text(encoding="utf-8").splitlines():
         seconds, stage, lane, file = line.split()
         durations[Part(file, stage, lane)] = float(seconds)
 
