@@ -58,7 +58,7 @@ COPY drkit/cluster/node_runtime ./drkit/cluster/node_runtime
 RUN python3 -m drkit.cluster.node_runtime /node-runtime
 
 FROM libraries AS package
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml README.md CHANGELOG.md LICENSE ./
 COPY chaos ./chaos
 COPY runbooks ./runbooks
 COPY drkit ./drkit

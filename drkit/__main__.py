@@ -3,7 +3,7 @@
 import platform
 import sys
 
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 from drkit.common.errors import PreflightFailed
 
 
@@ -19,7 +19,7 @@ def main() -> None:
 
 
 def _describe_image() -> str:
-    runbook = (bundled_dir("runbooks") / "every-node-lost.md").read_text(encoding="utf-8")
+    runbook = (bundled_path("runbooks") / "every-node-lost.md").read_text(encoding="utf-8")
     commands = "".join(line for line in runbook.splitlines(keepends=True) if line.startswith("docker "))
 
     return (

@@ -68,6 +68,11 @@ def _values_schema() -> dict[str, Any]:
     del schema["required"]  # a template reports missing values with a more helpful message
     schema["properties"]["global"] = {"type": "object", "description": "Helm adds it to the values of a subchart."}
 
+    # Values in which a vault has a schedule are of the first format. The pods update and validate those.
+    vault_without_schedule = {"not": {"required": ["schedule"]}}
+    schema["if"] = {"properties": {"vaults": {"additionalProperties": vault_without_schedule}}}
+    schema["then"] = {key: schema.pop(key) for key in ("properties", "additionalProperties")}
+
     return schema
 
 

@@ -1,4 +1,4 @@
-"""Add this version's examples to ``tests/support/stored_examples``: ``python -m tools.stored_example``, as root.
+"""Add this commit's examples to ``tests/support/stored_examples``: ``python -m tools.stored_example``, as root.
 
 drkit's own commands make them. The first has every format, with Borg, PostgreSQL and an S3 server, and with this
 machine as a k3s server in private namespaces. The second has a cluster with etcd, from which a test rebuilds.
@@ -9,6 +9,7 @@ Borg records its command line in each archive, so use a checkout whose path may 
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import os
 import subprocess
@@ -19,13 +20,13 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import cast
 
-from drkit import __version__
 from drkit.common.progress import PlainReporter
 from drkit.common.state import write_durably
 from drkit.sources.kinds import continuous_archives
 from drkit.vault.site import open_site
 from drkit_lab.postgres import LabPostgres
 from tests.support import ROOT
+from tests.support.draws import read_commit
 from tests.support.hollow.servers import hollow_network
 from tests.support.hollow.shop import FIRST_SERVER, configure, deploy_shop
 from tests.support.kube.api_server import memory_api
@@ -46,7 +47,7 @@ from tests.support.stored_examples.contents import (
 from tests.support.unattended.clock import run_with_own_clock
 from tests.support.unattended.cluster import DATA, DATABASE, PROGRAMS, RESTORED_DATABASE, Cluster
 
-_ARCHIVE = DIRECTORY / f"{__version__}.tar.gz"
+_ARCHIVE = DIRECTORY / f"{read_commit()[:8]}.tar.gz"
 _CLUSTER_ARCHIVE = CLUSTERS / _ARCHIVE.name
 _INVOICE = "paid\n"
 _IN_NAMESPACES = "--in-namespaces"
@@ -55,7 +56,7 @@ _IN_NAMESPACES = "--in-namespaces"
 def main() -> int:
     """Download the servers, store the cluster, and start this program again in namespaces without a network."""
     if _ARCHIVE.exists():
-        print(f"{_ARCHIVE} exists; delete it only if version {__version__} was never released", file=sys.stderr)
+        print(f"{_ARCHIVE} exists, and must never change", file=sys.stderr)
         return 1
 
     versions.bin_dir()
@@ -87,6 +88,10 @@ def _store_cluster(home: Path) -> None:
 def _pack(archive: Path, directory: Path, names: Sequence[str]) -> None:
     archive.parent.mkdir(exist_ok=True)
     subprocess.run(["tar", "--create", "--gzip", "--file", archive, "-C", directory, *names], check=True)
+
+    with (DIRECTORY / "SHA256SUMS").open("a") as checksums:
+        checksums.write(f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.relative_to(DIRECTORY)}\n")
+
     print(f"{archive.relative_to(ROOT)}: {archive.stat().st_size} bytes")
 
 

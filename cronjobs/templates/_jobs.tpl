@@ -1,7 +1,7 @@
 {{/* The section `schedule` with its defaults. A job that is set to null stays off. */}}
 {{- define "drkit.schedule" -}}
 {{- $schedule := .Files.Get "schedule-defaults.json" | fromJson }}
-{{- range $key, $value := .Values.schedule }}
+{{- range $key, $value := include "drkit.presentSchedule" . | fromJson }}
   {{- $_ := set $schedule $key $value }}
 {{- end }}
 {{- toJson $schedule }}

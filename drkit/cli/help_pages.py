@@ -10,13 +10,15 @@ import inspect
 import os
 import re
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Annotated, Any, NamedTuple
 
 import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
+from drkit.common.bundled_files import bundled_path
 
 _COMMAND_GROUPS = {
     "Protect": "init status backup verify",
@@ -78,8 +80,26 @@ def style_commands(app: typer.Typer) -> None:
             style_commands(group.typer_instance)
 
 
+@contextmanager
+def _pointing_to_changelog(ctx: Context) -> Iterator[None]:
+    """Add the place of the upgrade steps to the error for an unknown command or option."""
+    try:
+        yield
+    except typer.TyperException as error:
+        message = error.format_message()
+        if not message.startswith("No such "):
+            raise
+
+        pointer = f"If an earlier drkit had it, see the upgrade steps in {bundled_path('CHANGELOG.md')}"
+        ctx.fail(f"{message}\n{pointer}")
+
+
 class _Command(TyperCommand):
     """A command without subcommands, such as ``drkit backup``."""
+
+    def parse_args(self, ctx: Context, args: list[str]) -> list[str]:
+        with _pointing_to_changelog(ctx):
+            return super().parse_args(ctx, args)
 
     def get_params(self, ctx: Context) -> list[Parameter]:
         return [*super().get_params(ctx), *_diagnostic_options()]
@@ -102,9 +122,14 @@ class _Group(TyperGroup):
     def get_params(self, ctx: Context) -> list[Parameter]:
         return [*super().get_params(ctx), *_diagnostic_options()]
 
+    def parse_args(self, ctx: Context, args: list[str]) -> list[str]:
+        with _pointing_to_changelog(ctx):
+            return super().parse_args(ctx, args)
+
     def resolve_command(self, ctx: Context, args: list[str]) -> tuple[str | None, Command, list[str]]:
         """Refuse the group's own options before a subcommand: ``restore --plan teardown`` must not delete anything."""
-        name, command, arguments = super().resolve_command(ctx, args)
+        with _pointing_to_changelog(ctx):
+            name, command, arguments = super().resolve_command(ctx, args)
 
         for option in self.params:
             source = ctx.get_parameter_source(option.name)

@@ -52,6 +52,7 @@ def push_image(config_file: ConfigOption = None, as_json: JsonOption = False) ->
     `drkit init` brings it to new nodes, and a restore to the new cluster. In a clone, `make push-image` builds the
     image and runs this.
     """
+    from drkit.cli.forwarding import share_keys
     from drkit.common.errors import UsageError
     from drkit.setup.chart import node_image
     from drkit.vault.site import open_site
@@ -61,6 +62,7 @@ def push_image(config_file: ConfigOption = None, as_json: JsonOption = False) ->
 
     with reporter() as progress:
         pushed = node_image.push_image(open_site(config_file), sys.stdin.buffer, progress)
+    share_keys(config_file)  # this version may expect other Secrets
 
     if as_json:
         show_json(pushed)

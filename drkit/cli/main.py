@@ -30,6 +30,7 @@ from drkit.cli.common import exit_codes_help
 from drkit.cli.help_pages import style_commands
 from drkit.common import shutdown
 from drkit.common.certificate_authorities import trust_machine_authorities
+from drkit.earlier_formats.systemd_unit import upgrade_arguments
 
 app = typer.Typer(
     name="drkit",
@@ -85,7 +86,7 @@ def _root(
 def main() -> None:
     """Run the command line."""
     prepare_process()
-    app(prog_name="drkit")
+    app(upgrade_arguments(sys.argv[1:]), prog_name="drkit")
 
 
 def prepare_process() -> None:

@@ -1,4 +1,4 @@
-"""The location of the drill scenarios and runbooks that come with drkit."""
+"""The location of the drill scenarios, the runbooks and the changelog that come with drkit."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Literal
 import drkit
 
 
-def bundled_dir(name: Literal["chaos", "runbooks"]) -> Path:
-    """Return a directory of bundled files: inside the installed package, or next to the package in a checkout."""
+def bundled_path(name: Literal["chaos", "runbooks", "CHANGELOG.md"]) -> Path:
+    """Return a bundled directory or file: inside the installed package, or next to the package in a checkout."""
     package = Path(drkit.__file__).parent
     installed = package / name
-    return installed if installed.is_dir() else package.parent / name
+    return installed if installed.exists() else package.parent / name

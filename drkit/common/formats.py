@@ -1,6 +1,6 @@
 """The versions of all that drkit stores. ``docs/design/formats.md`` describes the formats, and the promise about them.
 
-Raise a version when an earlier drkit would misread the new form, and keep reading every earlier one.
+Raise a version when an earlier drkit would misread the new form, and read the earlier one in ``earlier_formats``.
 Code that deletes or replaces stored data must stop at ``NewerFormat``. Other code reports it, and uses what it knows.
 """
 
@@ -46,8 +46,10 @@ WAL = StoredFormat(version=1)
 """The archives of WAL and of base backups."""
 COPY = StoredFormat(version=1)
 """An index of a locked copy, and its pieces."""
-CONFIGURATION = StoredFormat(version=1)
+CONFIGURATION = StoredFormat(version=2)
 """The sealed configuration."""
+SETTINGS = StoredFormat(version=2)
+"""``drkit.yaml``, which is also the values of the Helm chart."""
 RECOVERY_KEY = StoredFormat(version=1)
 """The line that the user stores, and the record of it beside ``drkit.yaml``."""
 STATE = StoredFormat(

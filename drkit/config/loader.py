@@ -8,23 +8,31 @@ file has no vault ``wal``, loading adds one beside the vault of the dumps. It ex
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from io import StringIO
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap, CommentedSeq
-from ruamel.yaml.error import CommentMark
+from ruamel.yaml.error import CommentMark, YAMLError
 from ruamel.yaml.tokens import CommentToken
 from ruamel.yaml.util import load_yaml_guess_indent
 
 from drkit.common import safe_yaml, state, yaml_validation
+from drkit.common.errors import ConfigurationError
+from drkit.common.progress import make_reporter
 from drkit.config.in_pod import for_component, for_pods, own_component, read_pod_setup
 from drkit.config.model import UNION_TAGS, Config
 from drkit.config.references import KeyPath
+from drkit.earlier_formats.config_file import EARLIER_FILE_SUFFIX, Change, find_changes
+
+_log = logging.getLogger(__name__)
 
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
     "configuration",
@@ -55,13 +63,18 @@ def load_config(path: Path) -> Config:
     """Read and validate a configuration file, and add the default vault for WAL if it is needed.
 
     Relative paths are resolved against the file's directory. In a pod of the Helm chart, the configuration is adapted
-    as ``in_pod`` describes.
+    as ``in_pod`` describes. A file of an earlier format is replaced, if this process may write it.
 
     Raises:
         ConfigurationError: the file is unreadable or invalid.
+        NewerFormat: a later drkit has written it.
     """
     directory = path.resolve().parent
-    config = validate_config(path, read_config_text(path))
+    text = read_config_text(path)
+
+    config, changes = _validate_any_format(path, text)
+    if changes:
+        _replace_earlier_file(path.resolve(), text, changes)
 
     if component := own_component():
         config = for_pods(config, read_pod_setup(path))
@@ -80,7 +93,38 @@ def validate_config(path: Path, text: str) -> Config:
     Raises:
         ConfigurationError: the text is invalid.
     """
-    return yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
+    config, _ = _validate_any_format(path, text)
+    return config
+
+
+def _validate_any_format(path: Path, text: str) -> tuple[Config, list[Change]]:
+    """Return the configuration, and the changes that a text of an earlier format has needed."""
+    try:
+        return yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config), []
+    except ConfigurationError as error:
+        with suppress(YAMLError, ConfigurationError):  # only the first error has the right line numbers
+            if changes := find_changes(safe_yaml.load(text, YAML(typ="safe", pure=True))):
+                error.add_hint("drkit updates the keys of its earlier versions by itself, once the others are right")
+                return yaml_validation.validate(path, _apply(text, changes), _CONFIG_DOCUMENT, Config), changes
+        raise
+
+
+def _apply(text: str, changes: Iterable[Change]) -> str:
+    return edit_config(text, {key: ABSENT if value is None else value for key, value in changes})
+
+
+def _replace_earlier_file(file: Path, text: str, changes: Sequence[Change]) -> None:
+    earlier_file = file.with_name(file.name + EARLIER_FILE_SUFFIX)
+
+    try:
+        state.write_durably(earlier_file, text, like=file)
+        state.write_durably(file, _apply(text, changes), like=file)
+    except OSError as error:  # as in the service's sandbox, or in a pod
+        _log.info("%s keeps its earlier format: %s", file, error.strerror)
+        return
+
+    summary = ", ".join(map(str, changes))
+    make_reporter().warn(f"updated {file} for this version: {summary}; the earlier text is in {earlier_file.name}")
 
 
 def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Config:
@@ -141,8 +185,7 @@ def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
         ConfigurationError: the file is unreadable or invalid, or the changes would make it invalid.
     """
     old_text = read_config_text(file)
-    edits = {key_path: ABSENT if value is None else value for key_path, value in changes.items()}
-    new_text = edit_config(old_text, edits)
+    new_text = _apply(old_text, starmap(Change, changes.items()))
 
     # Parsing also makes sure that an invalid file never replaces a valid one.
     new_config = parse_config(file, new_text, resolve=lambda path: path)

@@ -17,8 +17,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, get_args
 
-from pydantic import BaseModel, Field, PrivateAttr, model_validator
+from pydantic import BaseModel, Field, PrivateAttr, field_validator, model_validator
 
+from drkit.common import formats
 from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig, VerifyConfig
 from drkit.config.copy_section import CopyConfig
@@ -69,6 +70,8 @@ _BYTES_PER_STALL_TIMEOUT = 100e6
 class Config(Model):
     """The contents of ``drkit.yaml``."""
 
+    format: int = formats.SETTINGS.version
+    """The version of this file's format. A later drkit updates the file, and an earlier one refuses it."""
     cluster: ClusterConfig = ClusterConfig()
     vaults: dict[VaultName, VaultConfig] = Field(min_length=1)
     """Borg repositories by name. ``cluster`` and ``databases`` are the defaults."""
@@ -238,7 +241,7 @@ class Config(Model):
         if parent is None:
             return self
 
-        wal_vault = parent.model_copy(update={"url": default_wal_url(parent.url)})
+        wal_vault = parent.model_copy(update={"url": default_wal_url(parent.url), "key_file": None})
         config = self.model_copy(update={"vaults": {**self.vaults, WAL: wal_vault}})
         config._derived_vaults = {WAL: parent_name}  # noqa: SLF001 - a new instance of this class
         return config
@@ -271,6 +274,13 @@ class Config(Model):
         for database in self.databases:
             names += database.vaults
         return names
+
+    @field_validator("format")
+    @classmethod
+    def _require_known_format(cls, version: int) -> int:
+        """Stop at a newer format, before the user is told to remove its keys."""
+        formats.SETTINGS.require_known(version, "drkit.yaml")
+        return version
 
     @model_validator(mode="before")
     @classmethod

@@ -15,7 +15,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from drkit.config.model import Config
-from drkit.config.sections import ClusterConfig, Secret, SshConfig, VaultSsh
+from drkit.config.sections import ClusterConfig, Secret, SshConfig, VaultConfig, VaultSsh
 
 KeyPath = tuple[str | int, ...]
 """The keys and list indexes that lead from the document's root to a value: ``("databases", 0, "dsn")``."""
@@ -27,6 +27,7 @@ _KEY_FILE_SETTINGS: tuple[tuple[type[BaseModel], str], ...] = (
     (VaultSsh, "prune_key"),
     (VaultSsh, "space_key"),
     (VaultSsh, "known_hosts"),
+    (VaultConfig, "key_file"),
     (ClusterConfig, "kubeconfig"),
 )
 """The model and field of each setting that names a key file. All other paths are specific to this machine."""

@@ -224,6 +224,8 @@ class VaultConfig(Model):
     """A directory, ``USER@HOST:DIR`` or ``ssh://USER@HOST:PORT/./DIR``."""
     passphrase: Secret
     """Decrypts the repository. Keep it elsewhere too: no backup can be opened without it."""
+    key_file: Path | None = None
+    """Borg's key, for a repository that you have created with ``--encryption keyfile…``."""
     ssh: VaultSsh = VaultSsh()
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from drkit.cluster.views.nodes import NodeView
+from drkit.common import formats
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.text_format import printable, wrap_line
 from drkit.config.job_sections import ScheduleConfig
@@ -113,6 +114,8 @@ def _header(discovery: DiscoveredCluster) -> Iterator[str]:
     for item in discovery.missing:
         hint = f" ({item.hint})" if item.hint else ""
         yield yaml_comment(f"- {item.subject}: {item.message}{hint}")
+
+    yield f"format: {formats.SETTINGS.version}"
 
 
 def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:

@@ -222,7 +222,7 @@ class BorgVault:
         descriptors name its archives, so a replaced repository shows as missing archives.
         """
         url = f"{volume_repositories_url(self.repository.url)}/{name}"
-        repository = replace(self.repository, url=url)
+        repository = self.repository.beside(url)
 
         # The vault's own passphrase comes first, because a new repository must follow that one.
         other = next((passphrase for passphrase in self._passphrases if passphrase != self.passphrase), "")
@@ -594,6 +594,12 @@ class BorgVault:
             raise slot
         return slot.text
 
+    def add_manifest(self) -> None:
+        """Give a repository without any object an unencrypted manifest, so that Borg can open it."""
+        (answer,) = self._ask_guard(guard.KEY_SLOTS, [{"url": self.repository.location, "add_manifest": True}])
+        if "error" in answer:
+            raise self.error_for(answer["status"], answer["error"])
+
     def _parse_slot(self, answer: Mapping[str, Any]) -> KeySlot | errors.DrkitError:
         if "error" in answer:
             return self.error_for(answer["status"], answer["error"])
@@ -673,7 +679,7 @@ class BorgVault:
                 borg_locks.ownership_locks(self.paths.cache, self.repository.url) as locks,
             ):
                 env = borg_command.environment(inherited, ssh.command, self.paths, passphrase_fd)
-                yield env, [passphrase_fd, *locks, *ssh.handles]
+                yield env | self.repository.variables, [passphrase_fd, *locks, *ssh.handles]
         finally:
             os.close(passphrase_fd)
 
@@ -873,6 +879,7 @@ def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repo
         remote_path=vault.remote_path,
         compression=COMPRESSION,
         lock_wait=default_lock_wait(),
+        key_file=vault.key_file,
     )
 
 

@@ -14,7 +14,7 @@ import json
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -84,6 +84,8 @@ class Repository:
         remote_path: the name of Borg's program on the vault's machine; None for ``borg``.
         compression: as for Borg's option, such as ``zstd,3``.
         lock_wait: the seconds for which Borg waits for the repository's lock.
+        key_file: Borg's key, if the repository does not hold it.
+        is_public: whether the repository may be unencrypted, because its content has its own encryption.
     """
 
     url: str
@@ -92,6 +94,24 @@ class Repository:
     compression: str
     lock_wait: float
     purpose: Purpose = Purpose.ROUTINE
+    _: KW_ONLY
+    key_file: Path | None = None
+    is_public: bool = False
+
+    def beside(self, url: str) -> Repository:
+        """Return the settings of another repository on the same storage. It holds its own key."""
+        return replace(self, url=url, key_file=None)
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """What Borg needs in its environment for this repository."""
+        variables = {}
+        if self.key_file is not None:
+            variables["BORG_KEY_FILE"] = str(self.key_file)
+        if self.is_public:
+            variables["BORG_UNKNOWN_UNENCRYPTED_REPO_ACCESS_IS_OK"] = "yes"
+
+        return variables
 
     @property
     def location(self) -> str:

@@ -49,7 +49,7 @@ class Reserve(BorgVault):
 
     def __init__(self, vault: BorgVault) -> None:
         url = reserve_url(vault.repository.url)
-        repository = replace(vault.repository, url=url, compression="none")
+        repository = replace(vault.repository.beside(url), compression="none")
         super().__init__(vault.name, repository, _PUBLIC_PASSPHRASE)
 
         # It gets a new id each time that it is recreated.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ruamel.yaml import YAML
 
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 
 _SECONDS_BETWEEN_TARGETS = 10
 _SECONDS_BETWEEN_REBOOTS = 60
@@ -24,7 +24,7 @@ def shorten_scenario(config: Path, name: str, fault_seconds: int, *, steady_seco
         steady_seconds: how long the probes run before the first fault.
         title: replaces the title, and the claim that the longer scenario tests.
     """
-    scenario = YAML(typ="safe").load(bundled_dir("chaos") / f"{name}.yaml")
+    scenario = YAML(typ="safe").load(bundled_path("chaos") / f"{name}.yaml")
     if title:
         scenario |= {"title": title, "description": ""}
 

@@ -14,6 +14,7 @@ COPIED = {
     "drkit",
     "chaos",
     "runbooks",
+    "CHANGELOG.md",
     "LICENSE",
     "README.md",
     "pyproject.toml",

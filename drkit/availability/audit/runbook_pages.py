@@ -21,7 +21,7 @@ from typing import Final
 from pydantic import Field
 
 from drkit.availability.audit.rules import RULES
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 from drkit.common.clock import format_timestamp
 from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, UsageError
@@ -215,7 +215,7 @@ def _describe_catalog(catalog: Catalog) -> Iterator[str]:
 
 def load_pages() -> tuple[RunbookPage, ...]:
     """Load the pages that ship with drkit, sorted by directory and name, top-level pages first."""
-    directory = bundled_dir(DIRECTORY)
+    directory = bundled_path(DIRECTORY)
     files = (path for path in directory.rglob("*.md") if path.name != _INDEX)
     sorted_files = sorted(files, key=lambda file: (file.parent, file.name))
     return tuple(_load_page(directory, file) for file in sorted_files)

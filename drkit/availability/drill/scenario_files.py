@@ -15,7 +15,7 @@ from typing import Final
 
 from drkit.availability.drill.scenario_model import TAGS, Scenario
 from drkit.common import yaml_validation
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 from drkit.common.errors import ConfigurationError, UsageError
 
 _log = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ def find_scenarios(config_file: Path | None) -> tuple[ScenarioFile, ...]:
     Args:
         config_file: the user's scenarios are next to it, and override bundled ones. None for only the bundled ones.
     """
-    bundled = _files_by_name(bundled_dir(DIRECTORY))
+    bundled = _files_by_name(bundled_path(DIRECTORY))
     scenarios = {name: ScenarioFile(name, file) for name, file in bundled.items()}
 
     if config_file is not None:

@@ -132,9 +132,9 @@ def _from_vault(request: FetchRequest, address: Address) -> OpenedConfiguration:
     with _trusting(vault, address.detail) as ssh:
         repository = replace(repository_from_config(vault), ssh=ssh, purpose=Purpose.RESTORE)
         with open_store("of the recovery key", repository, record) as store:
-            for version in store.versions():
+            for read_version in store.readers():
                 try:
-                    sealed = unseal(store.read(version), record, address.url)
+                    sealed = unseal(read_version(), record, address.url)
                 except VerificationFailed:
                     if request.ignore_after is None:  # the user must know that an earlier version is used
                         raise

@@ -7,16 +7,18 @@ archive for each version: ``version-000001``, ``version-000002``, …. drkit onl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from drkit.backup.recovery_key.key import KeyRecord
 from drkit.backup.recovery_key.sealed import MAX_SEALED_BYTES
-from drkit.common.errors import NoRepository, RepositoryExists
+from drkit.common.errors import NoRepository, RepositoryExists, VerificationFailed
 from drkit.common.streams import memory_file
+from drkit.earlier_formats import key_slot
 from drkit.vault import borg_command
 from drkit.vault.borg import BorgVault, default_encryption, require_creatable
 from drkit.vault.borg_command import Repository
@@ -41,7 +43,7 @@ def bucket_directory(record: KeyRecord) -> str:
 
 
 class StoredVersion(NamedTuple):
-    """A version's place in one store, and its unverified text. An empty store has the number 0."""
+    """A version's place in one store, and its unverified text. A store without archives has the number 0."""
 
     number: int
     text: str
@@ -63,6 +65,10 @@ class VaultStore(BorgVault):
             archives = () if is_missing_directory else self.archives()
         except NoRepository:
             return []
+        except VerificationFailed:
+            if key_slot.read_first_version(self):
+                return []
+            raise
 
         return sorted((archive.name for archive in archives if _VERSION.fullmatch(archive.name)), reverse=True)
 
@@ -75,17 +81,27 @@ class VaultStore(BorgVault):
 
         return content.decode(errors="replace").strip()
 
+    def readers(self) -> Iterator[Callable[[], str]]:
+        """Yield a function that reads each version, newest first."""
+        for version in self.versions():
+            yield partial(self.read, version)
+
+        if first := key_slot.read_first_version(self):
+            yield lambda: first
+
     def newest(self) -> StoredVersion:
         """Return the last version."""
         versions = self.versions()
         if not versions:
-            return StoredVersion(number=0, text="")
+            return StoredVersion(number=0, text=key_slot.read_first_version(self))
 
         return StoredVersion(number=int(versions[0].removeprefix("version-")), text=self.read(versions[0]))
 
     def append(self, text: str, *, after: StoredVersion) -> None:
         """Add a version. Borg refuses its name if another process has added one since ``after`` was read."""
-        if not after.number:
+        if not after.number and after.text:
+            key_slot.prepare_for_archives(self)
+        elif not after.number:
             require_creatable(self.repository.url)
             with suppress(RepositoryExists):
                 self._call(borg_command.create_repository(self.repository, default_encryption()))
@@ -109,4 +125,4 @@ def open_store(name: str, vault: Repository, record: KeyRecord) -> Iterator[Vaul
     """Yield the store beside a vault. It always uses the recovery key's login, so each use tests that login."""
     with memory_file(record.login.private) as login:
         ssh = vault.ssh.model_copy(update={"key": login})
-        yield VaultStore(name, replace(vault, url=store_url(vault.url, record), ssh=ssh))
+        yield VaultStore(name, replace(vault.beside(store_url(vault.url, record)), ssh=ssh, is_public=True))

@@ -25,6 +25,7 @@ from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.secrets import ENVIRONMENT_FILE
 from drkit.config.sections import Secret
+from drkit.earlier_formats.systemd_unit import belongs_to
 from drkit.service.schedule.job_records import read_scheduler_facts
 from drkit.service.schedule.systemd_unit import generate_unit, setup_marker
 from drkit.target.providers.plugins import is_disposable
@@ -267,7 +268,8 @@ def choose_unit_name(config: Config) -> str:
 
     installed = {unit.name: unit for unit in _UNITS.glob("drkit*.service") if unit.is_file()}
     for name, unit in installed.items():
-        if marker in unit.read_text(encoding="utf-8").splitlines():
+        text = unit.read_text(encoding="utf-8")
+        if marker in text.splitlines() or belongs_to(text, config.cluster.name, state.state_dir()):
             return name
 
     numbered = (f"drkit-{cluster}-{number}.service" for number in itertools.count(2))

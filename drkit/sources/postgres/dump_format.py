@@ -44,18 +44,18 @@ _SETUP_KINDS = ("ENCODING", "STDSTRINGS", "SEARCHPATH")
 # The fixed start of the header, and the positions in it.
 _FIXED_HEADER_BYTES = 11
 _VERSION_AT = slice(5, 7)
-_OFFSET_SIZE_AT = 9
-_FORMAT_AT = 10
+OFFSET_SIZE_AT = 9
+FORMAT_AT = 10
 
 _OLDEST_VERSION = (1, 14)
 _NEWEST_VERSION = (1, 16)
 _COMPRESSION_BYTE_SINCE = (1, 15)
 _RELATION_KIND_SINCE = (1, 16)
 
-_CUSTOM_FORMAT = 1
-_TABLE_BLOCK = 1
-_LARGE_OBJECTS_BLOCK = 3
-_OFFSET_UNKNOWN = b"\1"
+CUSTOM_FORMAT = 1
+TABLE_BLOCK = 1
+LARGE_OBJECTS_BLOCK = 3
+OFFSET_UNKNOWN = b"\1"
 """The first byte of an entry's location if pg_restore must search the stream for the entry's data block."""
 _INT_BYTES = 5
 _TIME_BYTES = 7 * _INT_BYTES
@@ -199,7 +199,7 @@ class Toc:
                 setup.append(entry)
 
         encoded = [_encode_entry(entry) for entry in (*setup, *entries)]
-        return b"".join([self.header, _encode_integer(len(encoded)), *encoded])
+        return b"".join([self.header, encode_integer(len(encoded)), *encoded])
 
 
 class DumpReader:
@@ -234,7 +234,7 @@ class DumpReader:
             UnsupportedDump: the format's version is unknown, or the TOC needs too much memory.
         """
         header = self._take(_FIXED_HEADER_BYTES)
-        if not header.startswith(b"PGDMP") or header[_FORMAT_AT] != _CUSTOM_FORMAT:
+        if not header.startswith(b"PGDMP") or header[FORMAT_AT] != CUSTOM_FORMAT:
             raise InvalidDump("the input does not appear to be a valid archive")
 
         major, minor = header[_VERSION_AT]
@@ -248,10 +248,10 @@ class DumpReader:
         database = self._read_text()
         server_version = self._read_text()
         client_version = self._read_text()
-        header += b"".join(map(_encode_string, (database, server_version, client_version)))
+        header += b"".join(map(encode_string, (database, server_version, client_version)))
         client_release, _, _ = client_version.decode(errors="replace").partition(" ")
 
-        entries = self._read_entries(version, header[_OFFSET_SIZE_AT])
+        entries = self._read_entries(version, header[OFFSET_SIZE_AT])
         setup = tuple(entry for entry in entries if entry.kind in _SETUP_KINDS)
 
         return Toc(
@@ -289,11 +289,14 @@ class DumpReader:
             copy=self._read_text(),
             schema=self._read_string(),
             tablespace=self._read_string(),
-            storage=_encode_string(self._read_string()) + self._take(relation_kind_bytes),
+            storage=encode_string(self._read_string()) + self._take(relation_kind_bytes),
             owner=self._read_string(),
             dependencies=self._read_dependencies(),
-            location=self._take(1 + offset_bytes),  # the first byte says whether the offset is known
+            location=self._read_location(offset_bytes),
         )
+
+    def _read_location(self, offset_bytes: int) -> bytes:
+        return self._take(1 + offset_bytes)  # the first byte says whether the offset is known
 
     def _read_section(self, default: int) -> int:
         section = self._read_integer()
@@ -334,7 +337,7 @@ class DumpReader:
         for block_type, entry_id in self._data_blocks():
             entry_ids.add(entry_id)
 
-            if block_type == _LARGE_OBJECTS_BLOCK:
+            if block_type == LARGE_OBJECTS_BLOCK:
                 self._skip_large_objects()
             elif entry_id in totals:
                 table_totals = totals[entry_id]
@@ -347,7 +350,7 @@ class DumpReader:
     def table_data(self, entry_ids: Collection[int]) -> Iterator[tuple[int, bytes]]:
         """Read the data after the TOC, and yield that of these tables in pieces, each after its entry's id."""
         for block_type, entry_id in self._data_blocks():
-            if block_type == _LARGE_OBJECTS_BLOCK:
+            if block_type == LARGE_OBJECTS_BLOCK:
                 self._skip_large_objects()
             elif entry_id in entry_ids:
                 for piece in self._chunks():
@@ -511,7 +514,7 @@ def barrier_entry(toc: Toc, number: int) -> tuple[TocEntry, bytes]:
     commit before the entire dump has been read and has matched its checksum.
     """
     entry = statement_entry(toc, number, "")
-    location = _OFFSET_UNKNOWN + entry.location[1:]
+    location = OFFSET_UNKNOWN + entry.location[1:]
     barrier = replace(entry, kind=TABLE_DATA, section=DATA, has_data=1, copy=b"select;", location=location)
 
     return barrier, _encode_data_block(barrier.id, chunks=[])
@@ -522,7 +525,7 @@ def copy_archive(toc: Toc, entry: TocEntry, copies: Sequence[bytes]) -> bytes:
 
     Each COPY fails on its own, which lets a restore find the rows that PostgreSQL refuses.
     """
-    location = _OFFSET_UNKNOWN + bytes(toc.header[_OFFSET_SIZE_AT])
+    location = OFFSET_UNKNOWN + bytes(toc.header[OFFSET_SIZE_AT])
 
     entries = []
     blocks = []
@@ -539,33 +542,35 @@ def _encode_entry(entry: TocEntry) -> bytes:
     dependencies = [b"%d" % entry_id for entry_id in entry.dependencies]
 
     parts = (
-        _encode_integer(entry.id),
-        _encode_integer(entry.has_data),
-        *map(_encode_string, (entry.catalog, entry.oid, entry.tag, entry.kind.encode())),
-        _encode_integer(entry.section),
-        *map(_encode_string, (entry.definition, entry.drop, entry.copy, entry.schema, entry.tablespace)),
+        encode_integer(entry.id),
+        encode_integer(entry.has_data),
+        *map(encode_string, (entry.catalog, entry.oid, entry.tag, entry.kind.encode())),
+        encode_integer(entry.section),
+        *map(encode_string, (entry.definition, entry.drop, entry.copy, entry.schema, entry.tablespace)),
         entry.storage,
-        *map(_encode_string, (entry.owner, with_oids, *dependencies)),
-        _encode_string(None),  # the end of the dependencies
+        *map(encode_string, (entry.owner, with_oids, *dependencies)),
+        encode_string(None),  # the end of the dependencies
         entry.location,
     )
     return b"".join(parts)
 
 
 def _encode_data_block(entry_id: int, chunks: Sequence[bytes]) -> bytes:
-    start = bytes([_TABLE_BLOCK]) + _encode_integer(entry_id)
-    return b"".join([start, *map(_encode_string, chunks), _encode_integer(0)])
+    start = bytes([TABLE_BLOCK]) + encode_integer(entry_id)
+    return b"".join([start, *map(encode_string, chunks), encode_integer(0)])
 
 
-def _encode_integer(value: int) -> bytes:
+def encode_integer(value: int) -> bytes:
+    """Return the five bytes that stand for an integer in an archive."""
     sign = b"\1" if value < 0 else b"\0"
     return sign + abs(value).to_bytes(4, "little")
 
 
-def _encode_string(value: bytes | None) -> bytes:
+def encode_string(value: bytes | None) -> bytes:
+    """Return a string of an archive, or a chunk of its data."""
     if value is None:
-        return _encode_integer(-1)
-    return _encode_integer(len(value)) + value
+        return encode_integer(-1)
+    return encode_integer(len(value)) + value
 
 
 def for_other_releases(entry: TocEntry) -> TocEntry:

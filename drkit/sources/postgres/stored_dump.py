@@ -12,6 +12,7 @@ from typing import cast
 
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import Task
+from drkit.earlier_formats import directory_dump
 from drkit.sources.postgres.client.pod_access import PodPgRestore
 from drkit.sources.postgres.load.pg_restore import PgRestore, StoredDump
 from drkit.sources.postgres.role_script import MAX_SCRIPT_BYTES
@@ -24,14 +25,20 @@ from drkit.vault.points.descriptor import SourceEntry
 def open_stored_dump(
     vault: Vault, source: SourceEntry, task: Task | None, feed: PodFeed | None = None
 ) -> closing[StoredDump]:
-    """Open a database's dump for pg_restore. Nothing is written to disk.
+    """Open a database's dump for pg_restore.
 
     Args:
         feed: gives the rows to pg_restore, which must run in its container.
     """
-    if feed is not None:
+    if feed is not None and not directory_dump.needs_conversion(source):
         return closing(_FedDump(vault, source, feed))
-    return closing(StoredDump(lambda: checked_blocks(vault, source, task), source.size))
+    return closing(StoredDump(lambda: read_dump(vault, source, task), source.size))
+
+
+def read_dump(vault: Vault, source: SourceEntry, task: Task | None) -> Generator[bytes]:
+    """Yield the blocks of a dump in pg_dump's custom format, with the checks of ``checked_blocks``."""
+    blocks = checked_blocks(vault, source, task)
+    return directory_dump.convert(blocks, source) if directory_dump.needs_conversion(source) else blocks
 
 
 class _FedDump(StoredDump):

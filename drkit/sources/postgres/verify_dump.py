@@ -41,9 +41,8 @@ from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.scratch import container, start
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement, store_source_settings
-from drkit.sources.postgres.stored_dump import read_globals
+from drkit.sources.postgres.stored_dump import read_dump, read_globals
 from drkit.sources.postgres.table_digests import ScriptDigester, TableDigest, diff_digests
-from drkit.vault.points.archive_reader import checked_blocks
 from drkit.vault.points.descriptor import SourceEntry
 
 if TYPE_CHECKING:
@@ -405,7 +404,7 @@ def _load_and_digest(
 
     def read_from_vault() -> Generator[bytes]:
         """Return the dump's blocks. The load may read them repeatedly, and the first complete pass is digested."""
-        blocks = checked_blocks(call.vault, source, call.task)
+        blocks = read_dump(call.vault, source, call.task)
         if archived:
             return blocks
         return _tee_to_digester(blocks, print_script, source, archived)

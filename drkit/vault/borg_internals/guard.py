@@ -204,7 +204,7 @@ def _check_when_unlocked(security_class: Any, *, is_linked: bool) -> None:
 
     def assert_secure(security: Any, manifest: Any, key: Any, **options: Any) -> None:
         actual_id = security.repository.id_str
-        if key.logically_encrypted:  # Borg itself refuses the other keys
+        if key.logically_encrypted:  # Borg itself refuses the other keys, unless the repository is public
             id_in_key = bytes(key.repository_id).hex()
             if id_in_key != actual_id:
                 _refuse(FORGED_ID_STATUS, f"its key has the id {id_in_key}, its config file has {actual_id}")
@@ -214,7 +214,8 @@ def _check_when_unlocked(security_class: Any, *, is_linked: bool) -> None:
         if not is_linked:
             _record_first_id(actual_id)
             _require_recorded_id(actual_id)  # another process may have been first
-        skip_past_nonces(key.nonce_manager)
+        if key.logically_encrypted:
+            skip_past_nonces(key.nonce_manager)
 
     security_class.assert_secure = assert_secure
     if is_linked:

@@ -126,7 +126,7 @@ def _write_atomically(destination: Path, blocks: Iterable[bytes], *, temporary: 
 
 
 def _open_repository(directory: Path, passphrase: str, *, like: BorgVault, state_directory: Path) -> BorgVault:
-    settings = replace(like.repository, url=str(directory), ssh=VaultSsh())
+    settings = replace(like.repository.beside(str(directory)), ssh=VaultSsh())
     vault = BorgVault(like.name, settings, passphrase).with_state_in(state_directory)
     vault.paths = replace(vault.paths, id_file=None)  # as for every linked repository, no id is recorded
 

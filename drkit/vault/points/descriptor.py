@@ -26,6 +26,7 @@ from drkit.common import formats
 from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.common.values import Timestamp, Value, to_document
 from drkit.config.sections import CLUSTER
+from drkit.earlier_formats.descriptor import upgrade_descriptor
 from drkit.vault.points.applications import Application
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
@@ -502,6 +503,6 @@ def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
 
     try:
         formats.POINT.require_known(document.get("format"), f"a {name}")
-        return model.model_validate(document)
+        return model.model_validate(upgrade_descriptor(document))
     except ValueError as error:
         raise VerificationFailed(f"a {name} is malformed") from error

@@ -23,6 +23,7 @@ from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 from drkit.common.values import Value
 from drkit.config import secrets
 from drkit.config.model import Config
+from drkit.earlier_formats.delegated_keys import find_delegation
 
 _log = logging.getLogger(__name__)
 
@@ -62,7 +63,11 @@ class Verifier:
             WrongKey: the key is not trusted.
             VerificationFailed: the signature is invalid.
         """
-        public_key = self._require_trusted(key)
+        if delegation := find_delegation(key, message):
+            self.check(delegation.statement, delegation.issuer, delegation.certificate)
+            public_key = delegation.key
+        else:
+            public_key = self._require_trusted(key)
 
         try:
             raw_key = base64.b64decode(public_key.removeprefix(_KEY_PREFIX))

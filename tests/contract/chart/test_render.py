@@ -202,6 +202,20 @@ def test_unusable_values_are_refused(change: dict[str, Any], message: str) -> No
     assert message in result.stderr
 
 
+def test_values_of_the_first_format_keep_their_schedule() -> None:
+    vaults = {
+        "cluster": vault("cluster", schedule="0 3 * * *"),
+        "databases": vault("databases", schedule="0 */4 * * *"),
+    }
+    settings = {"namespace": "drkit", "database_namespaces": ["postgres"]}
+    schedule = {"prune": {"cron": "1 2 * * *"}, "verify": None}
+
+    jobs = render({**REQUIRED, "vaults": vaults, "kubernetes": settings, "schedule": schedule}).of_kind("CronJob")
+
+    schedules = {name: job["spec"]["schedule"] for name, job in jobs.items()}
+    assert schedules == {"backup": "0 */4 * * *", "prune": "1 2 * * *", "verify-deep": "0 5 * * 0"}
+
+
 def test_chart_without_values_names_the_first_step() -> None:
     assert "the values are your drkit.yaml; run: drkit init" in run_helm("template", values={}).stderr
 

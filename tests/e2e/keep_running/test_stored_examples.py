@@ -10,13 +10,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from drkit import __version__
 from drkit.common.errors import NOT_SAFE
 from drkit.config.loader import update_config
 from drkit_lab.postgres import LabPostgres
 from tests.support.postgres import versions
 from tests.support.site import Site
-from tests.support.stored_examples.contents import CLUSTERS, DIRECTORY, IN_DUMP, NOTES, ONLY_IN_WAL
+from tests.support.stored_examples.contents import DIRECTORY, IN_DUMP, NOTES, ONLY_IN_WAL
 from tests.support.stored_examples.unpack import Example, unpack_example
 from tests.support.unattended.clock import run_with_own_clock
 
@@ -62,11 +61,6 @@ def assert_all_is_extracted(site: Site, example: Example, *options: str) -> None
 
     for pattern, text in example.facts["files"].items():
         assert [file.read_text() for file in site.path.glob(f"out/{pattern}")] == [text], pattern
-
-
-def test_this_version_has_an_example() -> None:
-    for directory in (DIRECTORY, CLUSTERS):
-        assert (directory / f"{__version__}.tar.gz").exists(), "run: python -m tools.stored_example"
 
 
 def test_recovery_key_restores_the_vaults_and_the_wal(

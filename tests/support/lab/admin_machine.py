@@ -38,6 +38,7 @@ _PACKAGED = (
     "runbooks",
     "pyproject.toml",
     "README.md",
+    "CHANGELOG.md",
     "LICENSE",
 )
 # The machine has PostgreSQL, so that no story has to download it.

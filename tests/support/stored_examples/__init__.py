@@ -1,6 +1,7 @@
-"""What released versions of drkit have stored. Every later version must restore from these archives: never edit one.
+"""What released commits of drkit have stored. Every later version must read it, so never edit or replace a file here.
 
-``python -m tools.stored_example`` adds the archive of the present version. All its keys are only for this purpose.
+``SHA256SUMS`` lists them, and may only grow. ``python -m tools.stored_example`` adds those of the present commit.
+All keys in them are only for this purpose. ``command_lines/`` has the commands in each commit's user documentation.
 
     config/         drkit.yaml and its keys
     state/          the state directory

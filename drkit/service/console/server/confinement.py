@@ -17,7 +17,7 @@ import zoneinfo
 from pathlib import Path
 
 import drkit
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 from drkit.common.sandbox.supervisor import allow_list, forbid_new_privileges, landlock_version, restrict_paths
 from drkit.common.seccomp import ALLOW, ERRNO, SeccompFilter
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
@@ -42,7 +42,12 @@ def confine(directory: ConsoleDirectory, *, has_own_container: bool) -> None:
         deny_filter.add(ERRNO | errno.EPERM, call)
 
     # sys.path would allow too much. In a checkout it has the repository, where the user may keep drkit.yaml and keys.
-    code = [sysconfig.get_path("stdlib"), *site.getsitepackages(), Path(drkit.__file__).parent, bundled_dir("runbooks")]
+    code = [
+        sysconfig.get_path("stdlib"),
+        *site.getsitepackages(),
+        Path(drkit.__file__).parent,
+        bundled_path("runbooks"),
+    ]
     own_libraries = f"{sys.base_prefix}/lib"
     readable = [*_LIBRARIES, own_libraries, *zoneinfo.TZPATH, *map(str, code), str(directory.answers)]
 

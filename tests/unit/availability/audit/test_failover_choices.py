@@ -16,7 +16,7 @@ from drkit.availability.audit.failover.report import FailoverRun, too_slow
 from drkit.availability.drill.scenario_files import load_scenario
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.workloads import AutoscalerView
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 from drkit.config.failover_section import NodeTiming
 from tests.support.audit.reference_cluster import Objects, budget, instance, node, pod, pooler, snapshot, workload
 from tests.support.drill import example
@@ -62,7 +62,7 @@ def test_goal_must_be_met_in_four_of_five_runs() -> None:
 
 @pytest.mark.parametrize(("servers", "target"), [(1, "worker-with-primary"), (3, "with-primary")])
 def test_primary_on_a_server_is_drilled_if_the_api_survives(servers: int, target: str) -> None:
-    (fault,) = follow_primary(load_scenario(bundled_dir("chaos") / "worker-with-primary-down.yaml"), servers).faults
+    (fault,) = follow_primary(load_scenario(bundled_path("chaos") / "worker-with-primary-down.yaml"), servers).faults
     assert fault.on.model_dump()["node"] == target
 
 
@@ -94,7 +94,7 @@ def test_owner_is_recognized(metadata: dict[str, Any], owner: str) -> None:
 
 
 def test_worker_can_be_drilled_without_postgresql() -> None:
-    scenario = load_scenario(bundled_dir("chaos") / "worker-down.yaml").without_database()
+    scenario = load_scenario(bundled_path("chaos") / "worker-down.yaml").without_database()
     assert ([probe.kind for probe in scenario.probes], scenario.invariants) == (["http", "kube-api"], ())
 
 

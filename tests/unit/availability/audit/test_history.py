@@ -8,7 +8,7 @@ from drkit.availability.audit import report
 from drkit.availability.audit.history import PROVING_DRILLS, add_audit, find_proofs
 from drkit.availability.audit.rules import RULES
 from drkit.availability.audit.run import UncheckedRule, evaluate_snapshot
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 from tests.support.audit.reference_cluster import hardened, snapshot
 from tests.support.drill import example
 
@@ -19,7 +19,7 @@ RULE = "balancer-checks-slow"
 
 def test_table_names_existing_rules_and_scenarios() -> None:
     assert PROVING_DRILLS.keys() <= {rule.id for rule in RULES}
-    assert set(PROVING_DRILLS.values()) <= {path.stem for path in bundled_dir("chaos").glob("*.yaml")}
+    assert set(PROVING_DRILLS.values()) <= {path.stem for path in bundled_path("chaos").glob("*.yaml")}
 
 
 def test_finding_is_fixed_only_if_its_rule_was_checked_and_until_it_returns() -> None:

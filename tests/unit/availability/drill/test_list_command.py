@@ -96,9 +96,9 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
         archive.extractall(tmp_path / "site")
 
     listing = (
-        "from drkit.common.bundled_files import bundled_dir\n"
+        "from drkit.common.bundled_files import bundled_path\n"
         "from drkit.availability.drill.scenario_files import find_scenarios, load_scenarios\n"
-        "print(bundled_dir('chaos'), *(file.name for file, _ in load_scenarios(find_scenarios(None))))"
+        "print(bundled_path('chaos'), *(file.name for file, _ in load_scenarios(find_scenarios(None))))"
     )
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
     result = subprocess.run(

@@ -39,7 +39,7 @@ from drkit.availability.drill.scenario_model import (
     parse_bytes,
     parse_seconds,
 )
-from drkit.common.bundled_files import bundled_dir
+from drkit.common.bundled_files import bundled_path
 from drkit.common.errors import ConfigurationError, UsageError
 from tools import scenario_schema
 
@@ -260,13 +260,13 @@ def test_custom_scenarios_extend_and_override_shipped_ones(tmp_path: Path) -> No
         True,
     )
     assert (by_name["mine"].file, by_name["mine"].replaces) == (custom_directory / "mine.yaml", False)
-    assert by_name["control-plane-down"].file == bundled_dir("chaos") / "control-plane-down.yaml"
+    assert by_name["control-plane-down"].file == bundled_path("chaos") / "control-plane-down.yaml"
     assert ".hidden" not in by_name
     assert [entry.name for entry, _ in load_suite("own", tmp_path / "drkit.yaml")] == ["mine", "worker-down"]
 
 
 def test_shipped_directory_does_not_override_itself() -> None:
-    assert not any(entry.replaces for entry in find_scenarios(bundled_dir("chaos").parent / "drkit.yaml"))
+    assert not any(entry.replaces for entry in find_scenarios(bundled_path("chaos").parent / "drkit.yaml"))
 
 
 def test_unknown_scenario_or_suite_lists_alternatives() -> None:

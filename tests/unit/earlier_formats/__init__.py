@@ -1,0 +1,1 @@
+"""Unit tests of ``drkit.earlier_formats``."""
