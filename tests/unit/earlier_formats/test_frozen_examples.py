@@ -35,6 +35,9 @@ def test_no_checksum_was_ever_changed_or_removed():
 
 
 def is_understood(words):
+    if words[1:] == ["--install-completion"]:  # parsing it would change the user's shell
+        return any(words[1] in parameter.opts for parameter in DRKIT.params)
+
     try:
         parse(DRKIT, words)
     except typer.Exit:  # the line has asked for help, or for the version
