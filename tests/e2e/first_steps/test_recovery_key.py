@@ -14,6 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from borg.repository import Repository
 
 from drkit.backup.recovery_key.key import SECRET_PREFIX, parse_key
 from drkit.backup.recovery_key.publish import keep_published
@@ -86,9 +87,17 @@ def plant(site: Site, text: str) -> None:
         store.append(text, after=store.newest())
 
 
+def move_into_key_slot(text: str, store: Path) -> None:
+    """Make the repository as the first release has made it."""
+    shutil.rmtree(store)
+    with Repository(str(store), create=True, lock=False) as repository:
+        repository.save_key(text.encode())
+
+
 def test_key_of_the_first_day_restores_after_edits_and_rotations(
     site: Site, small_database: str, absent_database: Callable[..., str], new_machine: NewMachine, tmp_path: Path
 ) -> None:
+    """The first day was with the first release, which stored the configuration in another way."""
     site.environment |= {"DATABASE_URL": site.postgres.address(small_database)}
     with run_storage_box(tmp_path) as box:
         url = f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}/./k3s"
@@ -96,6 +105,10 @@ def test_key_of_the_first_day_restores_after_edits_and_rotations(
         shutil.copy(site.path / "vault-keys.pub", box.authorized_keys)
         shutil.copy(box.known_hosts, site.path / "known_hosts")
         key = create_recovery_key(site)
+
+        (store,) = tmp_path.glob("**/*-recovery/*")
+        move_into_key_slot(newest_text(site), store)
+        assert (opened(new_machine(), key).path / ".config/drkit/drkit.yaml").exists()
 
         site.run("setup", "keys", "rotate", "passphrase", "databases")
         site.environment["SPARE"] = site.postgres.address(absent_database())
