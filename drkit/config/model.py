@@ -278,7 +278,7 @@ class Config(Model):
     @field_validator("format")
     @classmethod
     def _require_known_format(cls, version: int) -> int:
-        """Stop at a newer format, before the user is told to remove its keys."""
+        """Stop at a newer format, before an error calls its keys unknown."""
         formats.SETTINGS.require_known(version, "drkit.yaml")
         return version
 

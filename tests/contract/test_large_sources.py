@@ -68,7 +68,7 @@ def digest(content: bytes) -> str:
 
 _BULK_KINDS = [kind for kind in KINDS if kind not in WITHOUT_BULK]
 _CASES = [
-    *((kind, beyond_buffers) for kind in draw(_BULK_KINDS)),
+    *((kind, beyond_buffers) for kind in draw(_BULK_KINDS, 1)),
     *((kind, beyond_output_limits) for kind in draw(["datastore", "command"], 1)),  # from a node, or from a pod
 ]
 

@@ -184,6 +184,7 @@ def test_hint_names_the_backup_before_the_loss_although_its_clock_was_ahead(simu
     assert loss.hint.endswith(f"--take database/shop={good}")
 
 
+@pytest.mark.hours
 def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: str) -> None:
     """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
     with sink() as receiver:

@@ -95,6 +95,7 @@ def test_timeouts_that_allow_the_login_are_overridden_too(server: CaseServer, ro
             assert list(map(tuple, session.execute(f"select current_setting('{name}')"))) == [("0",)], name
 
 
+@pytest.mark.hours
 def test_wal_is_archived_verified_and_recovered_despite_hostile_settings(shop: Shop) -> None:
     back_up_stream(shop.archive, shop.stream)
     shop.write("after the base backup")

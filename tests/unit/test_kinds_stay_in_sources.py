@@ -22,6 +22,8 @@ NAMED_BY_THE_USER = {
 }
 OTHER_MEANINGS = {
     ("config/model.py", "volumes"): "a key of drkit.yaml",
+    ("earlier_formats/config_file.py", "command"): "a key of drkit.yaml",
+    ("earlier_formats/descriptor.py", "volumes"): "a field of a descriptor",
     ("target/providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
     ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",

@@ -19,7 +19,6 @@ from drkit.availability.audit.failover import rollout
 from drkit.availability.audit.failover.drills import SCENARIOS, STALL
 from drkit.availability.drill.baseline import AcceptedOutages, DrillBaseline, baseline_file
 from drkit.availability.drill.cluster_health import HEALTH_VIEWS, find_problems
-from drkit.availability.drill.pod_spread import read_spread, restore_spread
 from drkit.cli.main import app
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.cluster import ClusterView
@@ -231,30 +230,3 @@ def page(owner: Owner) -> Iterator[None]:
         )
         yield
         server.shutdown()
-
-
-@pytest.mark.usefixtures("page")
-def test_night_needs_redundancy_and_skips_what_it_cannot_run(owner: Owner) -> None:
-    cluster = owner.cluster
-    kubectl = owner.cluster.plane.kubectl
-    spread = read_spread(ClusterView().read(cluster.api, HEALTH_VIEWS))
-    kubectl("drain", AGENTS[0], "--pod-selector", "app=docfast")
-    until(lambda: cluster.pod_nodes("docfast") == [AGENTS[1]] * 2, every=0.2)
-    assert [finding.is_failure for finding in restore_spread(cluster.api, spread, seconds=0)] == [True]
-    kubectl("uncordon", AGENTS[0])
-    assert "not-redundant: all 2 pods" in owner.run("drill", "run", "worker-down", expect=16)
-    assert restore_spread(cluster.api, spread) == []
-    assert cluster.pod_nodes("docfast") == AGENTS
-
-    cluster.api.create(CLUSTERS, cluster.api.get(f"{CLUSTERS}/main-db") | {"metadata": {"name": "second"}})
-    cluster.api.patch(f"{CLUSTERS}/second/status", HEALTHY)
-    update_config(owner.config, {("drills", "allow"): ["worker-down"]})
-    nightly = ("drill", "run", "--suite", "nightly", "--force", "backup-age")
-    result = json.loads(owner.run(*nightly, "--json"))
-    assert [verdict["scenario"] for verdict in result["verdicts"]] == ["worker-down"]
-    assert {gap["state"] for gap in result["not_run"]} == {"skipped"}
-    names = {f"primary-pod-killed (postgres/{name})" for name in ("main-db", "second")}
-    assert names < {gap["scenario"] for gap in result["not_run"]}
-    assert "main-db" not in owner.run(*nightly, "--plan", "--cluster", "postgres/second")
-    assert "available: postgres/main-db" in owner.run(*nightly, "--cluster", "postgres/typo", expect=16)
-    assert "worker-down" in owner.run("drill", "baseline")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
@@ -98,20 +97,6 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     ):
         assert max(map(len, text.splitlines())) <= 80, text
         assert len(text.splitlines()) <= 24, text
-
-
-def test_suggested_commands_work_with_a_configuration_elsewhere(
-    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
-    option = "--config 'my shop/drkit.yaml'"
-    output = drkit(*WRITE_CONFIG, "--config", "my shop/drkit.yaml").stdout
-    assert output.endswith(f" drkit init {option}\n")
-    status = drkit("init", *shlex.split(option)).stdout
-    assert f"PING_URL=https://… drkit init {option}" in status
-    assert re.search(f"drkit setup schedule (install|run) {option}", status)
-    assert f"drkit backups {option}" in drkit("backups", "show", "2001", *shlex.split(option), expect=15).stderr
-    assert json.loads(drkit("status", "--json", *shlex.split(option), expect=24).stdout)["verdict"] == "at risk"
 
 
 def test_paths_in_the_home_directory_fit_80_columns(

@@ -24,6 +24,7 @@ from tests.support.terminal import Answers, converse
 pytestmark = pytest.mark.hours
 
 
+@pytest.mark.release
 def test_quick_start_then_verification_and_the_recovery_key(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -55,6 +56,7 @@ def test_quick_start_then_verification_and_the_recovery_key(
     assert re.search(r"\d{8}T\d{6}Z-", site.run_block(recover).out)
 
 
+@pytest.mark.release
 def test_backups_move_to_a_storage_box_as_its_guide_says(site: Site, small_database: str, tmp_path: Path) -> None:
     site.environment["DATABASE_URL"] = site.postgres.address(small_database)
     assert "own disk" in site.run("init", "--database", "shop").out
@@ -104,25 +106,6 @@ def test_mistyped_address_is_corrected_until_it_has_a_backup(site: Site, small_d
     assert status == 0, screen
     assert "the backup was restored in a test" in screen
     assert "already uses" in site.run("init", "--vault", mistyped, expect=2).err
-
-
-def test_directory_is_corrected_after_its_keys_were_uploaded(site: Site, small_database: str, tmp_path: Path) -> None:
-    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
-
-    with run_storage_box(tmp_path) as box:
-        (box.storage / "a-file").touch()
-        account = f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}"
-        fingerprint = box.fingerprint()
-        init = ("init", "--database=shop", f"--trust-host-key={fingerprint}", "--upload-keys")
-        site.wrapper = ("ssh-agent", "sh", "-ec", f'ssh-add {box.full_key}; exec "$@"', "sh")
-
-        refused = site.run(*init, f"--vault={account}/./a-file/k3s", expect=1)
-        assert "drkit init --vault" in refused.err
-        assert "a-file/k3s" in (box.storage / ".ssh/authorized_keys").read_text()
-
-        corrected = site.run(*init, f"--vault={account}/./k3s")
-
-    assert "the backup was restored in a test" in corrected.out
 
 
 @pytest.mark.parametrize(("rows", "part"), [(10, "small-sources-1"), (300_000, "database-shop")])

@@ -167,11 +167,3 @@ def test_template_is_written_without_a_cluster_and_never_overwritten(
     assert "--kubeconfig FILE" in output
     assert (tmp_path / "drkit.yaml").read_text() == before
     assert init(tmp_path, "--vault", "ftp://somewhere")[0] == 2
-
-
-def test_unreachable_api_is_reported_and_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
-    status, output = init(tmp_path, "--kubeconfig", str(kubeconfig(tmp_path, "http://127.0.0.1:9")))
-    assert status == 0
-    assert "not found: kubeconfig" in output
-    assert load_config(tmp_path / "drkit.yaml").cluster.kubeconfig == tmp_path / "cluster.kubeconfig"

@@ -397,8 +397,8 @@ def pod_processes(kube: KubeClient, pod: str) -> list[str]:
     return run_in_pod(kube, pod, "sh", "-c", script).decode(errors="replace").splitlines()
 
 
+@pytest.mark.hours
 @pytest.mark.docker
-@pytest.mark.slow
 def test_arguments_and_output_are_binary_safe(kube: KubeClient, pod: str) -> None:
     assert run_in_pod(kube, pod, "printf", "%s|", "a b", "", "€\n'\"\\$x;*") == "a b||€\n'\"\\$x;*|".encode()
     assert run_in_pod(
@@ -406,8 +406,8 @@ def test_arguments_and_output_are_binary_safe(kube: KubeClient, pod: str) -> Non
     ) == (b"\xff" * 32 * MEGABYTE)
 
 
+@pytest.mark.hours
 @pytest.mark.docker
-@pytest.mark.slow
 def test_program_failures_in_a_pod_are_reported(kube: KubeClient, pod: str) -> None:
     with pytest.raises(SourceFailed, match=r"status 3\nfull"):
         # Output written just before the exit is sometimes lost (see ``PodExecution.finish``).
@@ -420,8 +420,8 @@ def test_program_failures_in_a_pod_are_reported(kube: KubeClient, pod: str) -> N
         run_in_pod(kube, "no-such-pod", "true")
 
 
+@pytest.mark.hours
 @pytest.mark.docker
-@pytest.mark.slow
 def test_program_in_a_pod_sees_the_end_of_stdin(kube: KubeClient, pod: str) -> None:
     sent = os.urandom(300_000)
     with kube.execute(NAMESPACE, pod, "postgres", ["cat"], stdin=True) as running:
@@ -437,8 +437,8 @@ def test_program_in_a_pod_sees_the_end_of_stdin(kube: KubeClient, pod: str) -> N
         running.finish()
 
 
+@pytest.mark.hours
 @pytest.mark.docker
-@pytest.mark.slow
 def test_leaving_the_context_stops_the_program_in_the_pod(kube: KubeClient, pod: str) -> None:
     with kube.execute(NAMESPACE, pod, "postgres", ["sleep", "98765"]):
         until(lambda: any("sleep 98765" in line for line in pod_processes(kube, pod)), 30, 0.2)

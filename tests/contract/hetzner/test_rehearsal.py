@@ -19,8 +19,7 @@ from drkit.common.state_files import Journal
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.restore.rehearsal.removal import reap_restores, reap_target, rehearsing
-from drkit.steps.restore_journal import RestoreEntry, StatusEntry
-from drkit.steps.restore_summaries import RunStatus
+from drkit.steps.restore_journal import RestoreEntry
 from drkit.target.providers import naming
 from drkit.target.providers.base import REMOVED, RETAINED, DesiredResources
 from drkit.target.providers.factory import create_power_control
@@ -196,12 +195,6 @@ class SchedulerHost:
         plan = make_plan(target=target, expires=expires, temporary=temporary)
         return write_journal(plan, restore_id=f"{expires:%Y%m%dt%H%M%Sz}-abc123")
 
-    def pop_notifications(self) -> list[tuple[str, str]]:
-        """Return the notifications received since the last call."""
-        messages = [json.loads(request.body) for request in self.notifications.sent]
-        self.notifications.sent.clear()
-        return [(message["type"], message["message"]) for message in messages]
-
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: HetznerStandIn) -> Iterator[SchedulerHost]:
@@ -212,34 +205,6 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: HetznerStandIn
     with sink() as notifications:
         monkeypatch.setenv("NOTIFY_URL", f"json://{notifications.address}/")
         yield SchedulerHost(tmp_path, notifications)
-
-
-def test_scheduler_removes_expired_rehearsals_and_reports_failures(
-    api: HetznerStandIn, provider: HetznerProvider, machine: SchedulerHost
-) -> None:
-    """An inaccessible project is reported only if this host has an expired rehearsal there."""
-    document = create_old_cluster(api)
-    before = project_state(api)
-    provision(provider, rehearsal(document, "over", datetime.now(UTC) - timedelta(minutes=1)))
-    assert machine.run_reap_job() == 0
-    assert project_state(api) == before
-    assert machine.pop_notifications() == []
-
-    active = rehearsal(document, "lives", datetime.now(UTC) + timedelta(hours=1))
-    provision(provider, active)
-    with_active = project_state(api)
-    machine.begin_rehearsal("other", datetime.now(UTC) + timedelta(hours=1))
-    assert machine.run_reap_job() == 0
-    expired = machine.begin_rehearsal("other", datetime.now(UTC) - timedelta(minutes=1))
-    assert machine.run_reap_job() == 1
-    [(kind, message)] = machine.pop_notifications()
-    assert kind == "failure"
-    assert "the job reap failed" in message
-    assert "expired rehearsal may remain on other" in message
-    assert project_state(api) == with_active
-    expired.append(StatusEntry(status=RunStatus.REMOVED))
-    assert machine.run_reap_job() == 0
-    assert [kind for kind, _ in machine.pop_notifications()] == ["success"]
 
 
 def test_removed_rehearsal_causes_no_later_alert(

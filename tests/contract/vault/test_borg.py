@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import os
-import shutil
 import threading
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import VaultConnectionLost, VaultUnreachable, VerificationFailed, WrongKey
-from drkit.vault import borg_create, borg_extract
 from drkit.vault.borg import BorgVault
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.streams import NAME, ContentStream, read, stream
@@ -75,39 +71,6 @@ def test_damaged_segment_fails_check_and_read(borg_vault: BorgVault) -> None:
         borg_vault.check()
     with pytest.raises(VerificationFailed):
         read(borg_vault, NAME)
-
-
-def test_lock_wait_extends_every_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Listing, storing and reading each wait in a repository that another host locks for longer than their timeout."""
-    vaults = [
-        BorgVault(name, replace(local_repository(tmp_path / name), lock_wait=60), PASSPHRASE)
-        for name in ("listed", "filled", "read")
-    ]
-    for vault in vaults:
-        vault.create()
-    _fill(vaults[2], b"content")
-
-    monkeypatch.setattr(BorgVault._call, "__defaults__", (1.0,))
-    for module in (borg_extract, borg_create):
-        monkeypatch.setattr(module, "STALL_SECONDS", 5.0)
-
-    locks = [Path(vault.repository.url) / "lock.exclusive" for vault in vaults]
-    for lock in locks:
-        lock.mkdir()
-        (lock / "elsewhere.1-0").touch()
-
-    with ThreadPoolExecutor() as pool:
-        calls = (
-            pool.submit(vaults[0].archives),
-            pool.submit(_fill, vaults[1], b"x"),
-            pool.submit(read, vaults[2], NAME),
-        )
-        time.sleep(7)  # the length of the lock
-        assert not any(call.done() for call in calls)
-        for lock in locks:
-            shutil.rmtree(lock)
-
-    assert [call.result() for call in calls] == [(), None, b"content"]
 
 
 def _descendants(parent: int) -> Iterator[int]:

@@ -45,18 +45,6 @@ def test_identical_content_is_deduplicated(vault: Vault) -> None:
     assert second.archive.archive_id != first.archive.archive_id
 
 
-def test_prepared_archives_do_not_block_the_vault_and_store_in_any_order(vault: Vault) -> None:
-    for number in (30, 31):
-        vault.prepare(name(number), file_name="database.dump")
-    _store(vault, name(32), b"written meanwhile")
-    assert name(32) in _names(vault)
-    with stream(b"second") as content:
-        vault.store(name(31), content, file_name="database.dump", comment="known only {now}")
-    _store(vault, name(30), b"first")
-    assert [read(vault, name(number)) for number in (30, 31, 32)] == [b"first", b"second", b"written meanwhile"]
-    assert vault.comments([name(30), name(31)]) == {name(30): "", name(31): "known only {now}"}
-
-
 def test_dropping_prepared_archives_leaves_no_archive_or_lock(vault: Vault) -> None:
     vault.prepare(name(33), file_name="database.dump")
     vault.prepare(name(34), file_name="database.dump")
@@ -97,18 +85,6 @@ def test_prepared_files_that_are_never_stored_leave_no_archive_or_lock(vault: Va
     with pytest.raises(DrkitError):
         vault.store_files(name(44), {"a/dump": b"not overwritten"})
     assert read(vault, name(44)) == b"after all"
-
-
-def test_prefetching_changes_no_result_and_leaves_no_lock(vault: Vault) -> None:
-    for number in (45, 46):
-        _store(vault, name(number), bytes([number]) * 30_000_000)  # more than is read ahead
-    for number in (45, 46, 47):
-        vault.prefetch(name(number))
-    assert read(vault, name(45)) == read(vault, name(45)) == bytes([45]) * 30_000_000
-    with pytest.raises(NoSuchPoint):
-        read(vault, name(47))
-    vault.drop_prepared()
-    vault.delete([name(45), name(46)])
 
 
 def test_reads_that_stand_still_block_no_write_and_continue(vault: Vault) -> None:

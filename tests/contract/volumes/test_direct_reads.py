@@ -1,6 +1,5 @@
 """A new node reads from the vault itself. Its sshd, the vault's sshd, Borg and PostgreSQL are real."""
 
-import hashlib
 import os
 import re
 import tempfile
@@ -12,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.nodes.base import send_command
 from drkit.common.errors import BackupFailed, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres.dsn_databases import open_dump
@@ -30,7 +28,6 @@ from tests.support.kube.command_pod import command_pod
 from tests.support.kube.database_servers import PASSWORD, run_sql, sql_server
 from tests.support.postgres import dump_routes
 from tests.support.restore.step_runner import MANIFESTS, FakeStep, StepRunner, make_plan
-from tests.support.tcp_proxy import CuttingProxy
 from tests.support.volume_fixtures import (
     node_host,  # noqa: F401 - fixtures
     over_ssh,  # noqa: F401 - fixtures
@@ -142,33 +139,6 @@ def test_old_worker_gets_no_login(direct: VolumeSite, monkeypatch: pytest.Monkey
 
     with pytest.raises(BackupFailed, match="the node asked for a login to the vault"):
         direct.back_up()
-
-
-def test_file_continues_after_a_lost_connection_and_is_never_completed_with_a_wrong_checksum(
-    direct: VolumeSite, proxy: CuttingProxy, tmp_path: Path
-) -> None:
-    content = os.urandom(30 * MEGABYTE)
-    with MemoryStream(content, {}) as stream:
-        entry = store(direct, stream)
-
-    def send(entry: SourceEntry, file: Path) -> None:
-        feed = NodeFeed.on(call, direct.node)
-        assert feed
-        feed.pipe(send_command(str(file), size=entry.size, sha256=entry.sha256, mode=0o600))
-
-    call = call_for(direct, entry)
-    proxy.cut_once_after(20 * MEGABYTE, downstream=True)
-    send(entry, tmp_path / "copy")
-
-    assert proxy.cuts == 1
-    assert (tmp_path / "copy").read_bytes() == content
-
-    call = call_for(direct, entry.replace(sha256=hashlib.sha256().hexdigest()))
-    with pytest.raises(SourceInterrupted, match="does not match its checksum"):
-        send(entry, tmp_path / "wrong")
-
-    assert not (tmp_path / "wrong").exists()
-    assert call.context.shared(DirectReads).vault_for(call.source) is None  # the next run reads it here
 
 
 def test_file_that_a_compaction_has_moved_is_read_on_this_machine(

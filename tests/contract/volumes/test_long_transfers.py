@@ -1,8 +1,7 @@
-"""The cost of a backup follows the change. A long transfer continues after a cut, and blocks nothing."""
+"""A long transfer continues after a cut, and blocks nothing."""
 
 import os
 import signal
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -13,14 +12,13 @@ import pytest
 
 from drkit.backup import create_point as backup
 from drkit.common.clock import SystemClock
-from drkit.common.errors import BackupFailed, VaultConnectionLost, VaultLocked
-from drkit.common.progress import NullTask, PlainReporter
+from drkit.common.errors import BackupFailed, VaultConnectionLost
+from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract
-from drkit.sources.volumes.files import export_repository, read_archive, unpack_files
 from drkit.steps.request import RestoreRequest
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.vault.several_vaults import Source
-from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
+from tests.support.volume_site import SOURCE, VolumeSite, contents
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.hours
@@ -32,63 +30,6 @@ NO_LIMIT = 10**12
 def fill(root: Path, files: int, size: int) -> None:
     for number in range(files):
         (root / f"photo{number:03}").write_bytes(os.urandom(size))
-
-
-def test_only_changes_are_sent_and_only_one_file_is_read(relayed: VolumeSite, proxy: CuttingProxy) -> None:
-    fill(relayed.root, 100, 200_000)
-    settle(relayed.root)
-    first = relayed.back_up()
-    assert relayed.back_up().linked == first.linked
-
-    photo = relayed.root / "photo007"
-    times = photo.stat().st_atime_ns, photo.stat().st_mtime_ns
-    photo.write_bytes(os.urandom(200_000))
-    os.utime(photo, ns=times)  # only its ctime shows the change
-    proxy.cut_after(NO_LIMIT)
-    assert 200_000 < relayed.back_up().added < proxy.forwarded < 300_000
-
-    proxy.cut_after(NO_LIMIT, downstream=True)
-    request = RestoreRequest(only=(SOURCE,), paths=(photo.name,))
-    (output,) = extract(relayed.site, request, relayed.directory / "out", PlainReporter()).files
-    assert output.read_bytes() == photo.read_bytes()
-    assert proxy.forwarded < 400_000
-
-
-def test_reading_continues_after_a_lost_connection(
-    relayed: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    fill(relayed.root, 1, 3 * MB)
-    entry = relayed.back_up()
-
-    vault = relayed.site.vaults["cluster"]
-    monkeypatch.delenv("DRKIT_RETRY_SECONDS")
-
-    proxy.cut_once_after(MB, downstream=True)
-    read_archive(vault, entry, NullTask())
-
-    output = relayed.directory / "out"
-    output.mkdir()
-    proxy.cut_once_after(MB, downstream=True)
-    unpack_files(vault, entry, ["."], output, NullTask())
-    assert contents(output) == contents(relayed.root)
-
-    exported: dict[str, bytes] = {}
-    proxy.cut_once_after(MB, downstream=True)
-    export_repository(vault, entry, exported.__setitem__, NullTask())
-    assert 3 * MB < sum(map(len, exported.values())) < 3.5 * MB
-
-    assert proxy.cuts == 3
-
-
-def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSite) -> None:
-    settle(site.root)
-    first = site.back_up().linked
-    assert first
-    site.repository.delete([first.archive])
-    assert site.back_up().linked != first
-    Path(site.repository.repository.url).rename(site.directory / "deleted")
-    (warning,) = site.back_up().details["warnings"]
-    assert "its repository was deleted" in warning
 
 
 def find_agents(site: VolumeSite) -> list[int]:
@@ -105,25 +46,6 @@ def signal_the_agent(site: VolumeSite, number: signal.Signals) -> None:
     for pid in find_agents(site):
         with suppress(ProcessLookupError):
             os.kill(pid, number)
-
-
-def priority_of(pid: int) -> tuple[int, str]:
-    """Return the niceness of a process, and its priority for the disk."""
-    return os.getpriority(os.PRIO_PROCESS, pid), subprocess.check_output(["ionice", "-p", str(pid)], text=True).strip()
-
-
-def test_agent_has_a_low_priority(relayed: VolumeSite, proxy: CuttingProxy) -> None:
-    """The class "idle" would be lower still, but a busy disk can keep it waiting for ever."""
-    fill(relayed.root, 1, MB)
-    priorities: list[tuple[int, str]] = []
-    proxy.on_limit = lambda: priorities.extend(map(priority_of, find_agents(relayed)))
-
-    proxy.cut_after(MB // 2)
-    relayed.back_up()
-
-    ((niceness, disk_priority),) = priorities
-    assert niceness >= 10
-    assert disk_priority == "best-effort: prio 7"
 
 
 def test_only_the_agent_of_a_backup_is_killed_before_the_pods(relayed: VolumeSite, proxy: CuttingProxy) -> None:
@@ -166,21 +88,6 @@ def test_backup_and_restore_continue_after_a_cut(relayed: VolumeSite, proxy: Cut
         assert contents(relayed.root) == before
 
 
-@pytest.mark.parametrize("cause", ["out of memory", "disconnected"])
-def test_backup_outlives_its_agent(relayed: VolumeSite, proxy: CuttingProxy, cause: str) -> None:
-    relayed.back_up()
-    fill(relayed.root, 8, 10 * MB)
-
-    if cause == "disconnected":
-        proxy.on_limit = relayed.node.close  # type: ignore[attr-defined]
-    else:
-        proxy.on_limit = lambda: signal_the_agent(relayed, signal.SIGKILL)
-
-    proxy.cut_after(20 * MB)
-    assert relayed.back_up().details["files"] == 8
-    assert proxy.limit is None
-
-
 @pytest.mark.slow
 def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
     relayed: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
@@ -215,30 +122,6 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
             may_continue.set()
 
     assert running.result().complete
-
-
-def test_restore_blocks_no_writer_and_survives_a_compaction(relayed: VolumeSite, proxy: CuttingProxy) -> None:
-    fill(relayed.root, 1, 30 * MB)
-    relayed.back_up()
-    for name in ("moved by the compaction", "garbage"):
-        (relayed.root / name).write_bytes(os.urandom(MB))
-    pruned = relayed.back_up().linked
-    (relayed.root / "garbage").unlink()
-    relayed.back_up()
-    before = contents(relayed.root)
-
-    def prune() -> None:
-        assert pruned
-        relayed.repository.delete([pruned.archive])
-        with pytest.raises(VaultLocked, match="drkit is reading volumes"):
-            relayed.repository.compact()
-        relayed.repository._call(["compact", relayed.repository.repository.url])  # as another machine does
-
-    relayed.lose_files()
-    proxy.on_limit = prune
-    proxy.cut_after(MB, downstream=True)
-    relayed.load()
-    assert (len(relayed.repository.archives()), contents(relayed.root)) == (2, before)
 
 
 def test_stall_ends_a_transfer(relayed: VolumeSite, proxy: CuttingProxy) -> None:

@@ -56,6 +56,7 @@ class Steps(PlainReporter):
             yield task
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(("nodes", "at_once"), [(1, 2), (3, 4)])
 def test_waiting_volume_has_no_lock_and_no_step(site: VolumeSite, nodes: int, at_once: int) -> None:
     api = connect(site.cluster.api.access)

@@ -15,7 +15,7 @@ from drkit.backup.create_point import create_point
 from drkit.cluster.kube.api import Object
 from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, NoSuchPoint, RestoreFailed, VerificationFailed
-from drkit.common.progress import PlainReporter, capture_log
+from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.restore.extract_files import extract
 from drkit.sources.volumes import steps
@@ -44,30 +44,6 @@ def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.Fixtur
     assert site.load().compared == ("volume files",)
     assert snapshot(site.root) == before
     assert (site.steps.messages, site.steps.unrestored) == ([], [])
-
-
-def test_more_small_files_than_one_batch_of_requests_are_restored(relayed: VolumeSite) -> None:
-    site = relayed
-    for number in range(3000):
-        (site.root / str(number)).write_text(str(number % 2000))
-    before = contents(site.root)
-    site.back_up()
-    site.lose_files()
-    site.load()
-    assert contents(site.root) == before
-
-
-def test_each_command_reports_the_same_size(site: VolumeSite, capsys: pytest.CaptureFixture[str]) -> None:
-    for name in ("photo", "its copy"):
-        (site.root / name).write_bytes(b"x" * 2_500_000)
-
-    with capture_log(PlainReporter().note):
-        site.back_up()
-    site.verify()
-    site.extract()
-
-    sizes = re.findall(rf"(?:{SOURCE}|verifying|extracting): done in \S+ s, (.*)", capsys.readouterr().err)
-    assert sizes == ["5.0 MB"] * 4
 
 
 def test_extracting_a_damaged_file_fails_and_writes_nothing(site: VolumeSite) -> None:

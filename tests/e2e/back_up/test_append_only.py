@@ -100,6 +100,7 @@ def append_only(site: Site, small_database: str, lab_directory: Path) -> Iterato
     shutil.rmtree(directory, ignore_errors=True)
 
 
+@pytest.mark.hours
 def test_prune_frees_space_with_its_own_key(append_only: AppendOnlySite) -> None:
     first, second, third = (append_only.backup() for _ in range(3))
     before = append_only.segment_files()

@@ -92,6 +92,7 @@ def test_added_removed_and_missing_databases_are_reported(cluster_site: Site, sh
     shop.sql("postgres", "drop database later")
 
 
+@pytest.mark.release
 def test_dump_restarts_on_the_new_primary_after_a_failover(cluster_site: Site, shop: PostgresPair) -> None:
     shop.wait_until_in_sync()
     before = shop.primary

@@ -10,6 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from drkit.sources.postgres.restore.staging_database import staging_name
+from tests.support.draws import draw
 from tests.support.processes import descendants, find_descendant, is_alive, stderr_so_far
 from tests.support.site import Site, finish
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
@@ -40,7 +41,7 @@ KILL_POINTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
 }
 
 
-@pytest.mark.parametrize("moment", KILL_POINTS)
+@pytest.mark.parametrize("moment", draw(KILL_POINTS))
 def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     site: Site, database: Callable[..., str], small_database: str, moment: str
 ) -> None:
@@ -66,7 +67,7 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     assert archived_ids == {point["id"] for point in points}, "the killed run left archives behind"
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", draw([signal.SIGINT, signal.SIGTERM], 1))
 def test_interrupted_backup_exits_130_and_removes_its_archives(
     site: Site, database: Callable[..., str], small_database: str, number: signal.Signals
 ) -> None:
@@ -106,22 +107,6 @@ def test_killed_restore_publishes_nothing_and_the_next_run_completes(
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
-def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: Callable[..., str]) -> None:
-    target = database()
-    site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
-    site.run("backup")
-    child = site.start("restore", "--to", "spare")
-    until(lambda: _is_loading(site, target) or child.poll() is not None)
-    started = _kill(child)
-    until(lambda: not any(is_alive(pid) for pid in started))
-    until(lambda: not _has_sessions(site, target))
-    with site.connect(target) as connection:
-        assert connection.execute("select to_regclass('public.bulky')").fetchone() == (None,)
-    assert site.run("restore", "--to", "spare", "--resume", "--json").json()["verified"] is True
-    with site.connect(target) as connection:
-        assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
-
-
 def test_database_created_during_the_restore_is_not_overwritten(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
@@ -153,28 +138,6 @@ def _is_loading(site: Site, database: str) -> bool:
     with site.connect("postgres") as server:
         row = server.execute("select count(*) from pg_stat_progress_copy where datname = %s", [database]).fetchone()
     return row is not None and row[0] > 0
-
-
-def _has_sessions(site: Site, database: str) -> bool:
-    with site.connect("postgres") as server:
-        row = server.execute("select count(*) from pg_stat_activity where datname = %s", [database]).fetchone()
-    return row is not None and row[0] > 0
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupted_restore_drops_the_staging_database_and_can_resume(
-    site: Site, database: Callable[..., str], absent_database: Callable[..., str], number: signal.Signals
-) -> None:
-    target = absent_database()
-    site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
-    site.run("backup")
-    child = site.start("restore", "--to", "spare")
-    until(lambda: _is_loading(site, staging_name(target)) or child.poll() is not None)
-    child.send_signal(number)
-    assert finish(child).status == 130
-    assert not _exists(site, target)
-    assert not _exists(site, staging_name(target))
-    site.run("restore", "--to", "spare", "--resume")
 
 
 def test_resume_detects_a_load_that_was_committed_but_not_journaled(

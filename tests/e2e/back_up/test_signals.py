@@ -16,6 +16,7 @@ import pytest
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
+from tests.support.draws import draw
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.processes import descendants, is_alive
@@ -95,13 +96,15 @@ def test_backup_leaves_the_queue_of_a_database_lock(site: Site, small_database: 
 
 @pytest.mark.parametrize(
     ("command", "peer", "number"),
-    [
-        ("backups", "vault", signal.SIGINT),
-        ("backups prune", "vault", signal.SIGTERM),
-        ("backup", "database", signal.SIGTERM),
-        ("drill audit", "api", signal.SIGTERM),
-        ("setup check", "api", signal.SIGINT),
-    ],
+    draw(
+        [
+            ("backups", "vault", signal.SIGINT),
+            ("backups prune", "vault", signal.SIGTERM),
+            ("backup", "database", signal.SIGTERM),
+            ("drill audit", "api", signal.SIGTERM),
+            ("setup check", "api", signal.SIGINT),
+        ]
+    ),
 )
 def test_wait_for_a_silent_server_ends(
     site: Site, silent_server: socket.socket, command: str, peer: str, number: int

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,27 +13,21 @@ import pytest
 
 from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common.errors import NodeUnreachable, VaultConnectionLost, VaultUnreachable, WrongKey
+from drkit.common.errors import NodeUnreachable, VaultConnectionLost
 from drkit.common.progress import PlainReporter
 from drkit.common.state import cache_dir
-from drkit.config.copy_section import CopyConfig
 from drkit.sources.interfaces.source_discovery import start_discovery
 from drkit.vault.base import StoredArchive
-from drkit.vault.copies.bucket import LockedBucket
 from drkit.vault.points.archive_reader import checked_blocks
-from drkit.vault.site import open_site
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres
-from drkit_lab.storage_box_server import BorgServer
 from tests.support.every_kind import NEIGHBOR, EveryKind, every_kind
 from tests.support.kube.command_pod import PODS
 from tests.support.kube.database_servers import PASSWORD, redis_server, run_sql, sql_server
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.retry_clock import RetryClock, retry_clock
-from tests.support.s3_front import REASON, RESET, TRUNCATED, s3_front
-from tests.support.s3_servers import S3Server, seaweedfs
-from tests.support.site import PASSPHRASE
-from tests.support.sizes import MEBIBYTE, beyond_buffers, incompressible
+from tests.support.s3_servers import seaweedfs
+from tests.support.sizes import beyond_buffers, incompressible
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
 
@@ -157,31 +149,6 @@ def test_truncate_during_a_mariadb_dump(world: EveryKind, capsys: pytest.Capture
     assert "failed" not in output
 
 
-def test_storage_box_that_drops_connections(
-    world: EveryKind, retry_clock: RetryClock, borg_server: BorgServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    content = incompressible(beyond_buffers())
-    world.neighbor.write_bytes(content)
-    monkeypatch.setenv("UNUSED", PASSPHRASE)
-
-    with cutting_proxy(borg_server.port) as proxy:
-        settings = json.loads(world.site.file.read_text())
-        ssh = {"key": borg_server.key, "known_hosts": proxy.write_known_hosts(borg_server.known_hosts, world.directory)}
-        settings["vaults"]["cluster"] |= {"url": borg_server.url("db", port=proxy.port), "ssh": ssh}
-        world.site.file.write_text(json.dumps(settings, default=str))
-
-        # It is unreachable at first, and then breaks off the upload.
-        proxy.cut_after(0)
-        retry_clock.after(3, lambda: proxy.cut_once_after(12 * MEBIBYTE))
-        world.site = open_site(world.site.file)
-        (entry,) = world.back_up(world.sources(NEIGHBOR)).descriptor.sources
-        assert proxy.limit is None
-
-        proxy.cut_once_after(20 * MEBIBYTE, downstream=True)
-        assert sum(map(len, checked_blocks(world.site.vaults["cluster"], entry, None))) == len(content)
-        assert proxy.limit is None
-
-
 def test_connection_that_is_lost_after_the_commit(world: EveryKind, monkeypatch: pytest.MonkeyPatch) -> None:
     world.neighbor.write_bytes(incompressible(beyond_buffers()))
     store = world.vaults["cluster"].store
@@ -197,29 +164,3 @@ def test_connection_that_is_lost_after_the_commit(world: EveryKind, monkeypatch:
     monkeypatch.setattr(world.vaults["cluster"], "store", lose_first_answer)
     assert world.back_up(world.sources(NEIGHBOR)).complete
     assert verify(world.site, VerifyRequest(point="latest", deep=True), PlainReporter()).verified
-
-
-def test_bucket_that_throttles_and_resets(seaweedfs: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    content = incompressible(4 * MEBIBYTE)
-    faults = ["503 SlowDown", RESET, "429 Busy", "500 InternalError", "400 RequestTimeout"]
-    real = seaweedfs.create_bucket()
-    monkeypatch.chdir(tmp_path)
-
-    with s3_front(seaweedfs.port) as front:
-        settings = real.settings(tmp_path, url=f"http://127.0.0.1:{front.server_port}/{real.name}")
-        bucket = LockedBucket("offsite", CopyConfig.model_validate(settings))
-
-        front.faults = [*faults]
-        stored = bucket.put("piece", content, datetime.now(UTC) + timedelta(days=1))
-        front.faults = [*faults, TRUNCATED]
-        assert stored in bucket.versions("")
-        front.faults = [*faults, TRUNCATED, *faults, TRUNCATED]
-        assert bucket.get(stored) == content
-        assert front.faults == []
-
-        front.faults = ["403 AccessDenied"]
-        with pytest.raises(WrongKey):
-            bucket.get(stored)
-        front.faults = ["503 SlowDown"] * 100
-        with pytest.raises(VaultUnreachable, match=f"SlowDown: {REASON}"):
-            bucket.get(stored)

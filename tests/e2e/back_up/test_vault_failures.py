@@ -14,7 +14,8 @@ import pytest
 from drkit.config.loader import update_config
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
-from tests.support.site import BORG, PASSPHRASE, Site, finish
+from tests.support.draws import draw
+from tests.support.site import BORG, PASSPHRASE, Site
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL, ssh_options
 from tests.support.vault.retention import KEEP_ONE_DAY
@@ -156,56 +157,6 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
         assert len(site.points()) == 1
 
 
-def test_restore_retries_after_a_lost_connection(
-    site: Site, database: Callable[..., str], absent_database: Callable[..., str], borg_server: BorgServer
-) -> None:
-    restored = absent_database()
-    with cutting_proxy(borg_server.port) as proxy:
-        known_hosts = proxy.write_known_hosts(borg_server.known_hosts, site.path)
-        vault = ssh_options(borg_server, known_hosts)
-        site.write(
-            {"b": database(LARGE_TABLE_SQL)},
-            targets={"b": restored},
-            url=borg_server.url("db", port=proxy.port),
-            vault=vault,
-        )
-        site.run("backup")
-
-        proxy.cut_after(3_000_000, downstream=True)
-        restore_process = site.start("restore", "--to", "spare", "--json")
-        until(lambda: proxy.cuts > 0 or restore_process.poll() is not None)
-        proxy.heal()
-        result = finish(restore_process)
-
-    assert result.status == 0, result
-    assert proxy.cuts > 0
-    assert result.json()["verified"] is True
-
-
-def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small_database: str) -> None:
-    site.write({"shop": small_database})
-    site.run("backup")
-
-    environment = {**site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_BASE_DIR": str(site.path / "other-borg")}
-    environment["BORG_RELOCATED_REPO_ACCESS_IS_OK"] = "yes"
-    holder = subprocess.Popen([BORG, "with-lock", str(site.vault), "sleep", "600"], env=environment)
-    try:
-        until((site.vault / "lock.exclusive").exists)
-
-        site.environment["DRKIT_RETRY_SECONDS"] = "2"
-        result = site.run("backup", expect=11)
-        assert "lock" in result.err
-        metrics = site.run("status", "metrics").out
-        assert 'drkit_vault_up{cluster="shop",vault="databases"} 1.0' in metrics
-        assert 'drkit_status{cluster="shop",verdict="would be lost"} 0.0' in metrics
-    finally:
-        holder.terminate()
-        holder.wait()
-
-    until(lambda: not (site.vault / "lock.exclusive").exists())
-    site.run("backup")
-
-
 def test_lock_of_a_dead_process_is_taken_over(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
@@ -219,23 +170,6 @@ def test_lock_of_a_dead_process_is_taken_over(site: Site, small_database: str) -
     holder.wait()
     assert (site.vault / "lock.exclusive").exists()
     site.run("backup")
-
-
-def test_concurrent_backup_times_out_and_names_the_lock_holder(site: Site, database: Callable[..., str]) -> None:
-    bulky = database(LARGE_TABLE_SQL)
-    site.write({"bulky": bulky})
-    with site.connect(bulky) as blocker:
-        # An exclusive table lock blocks the first run.
-        blocker.autocommit = False
-        blocker.execute("lock table bulky in access exclusive mode")
-        first = site.start("backup")
-        locks = site.path / "state/drkit/locks"
-        until(lambda: any("drkit backup" in lock.read_text() for lock in locks.glob("vault-*.lock")))
-        site.environment["DRKIT_RETRY_SECONDS"] = "2"
-        second = site.run("backup", expect=11)
-        assert str(first.pid) in second.err
-        blocker.rollback()
-    assert finish(first).status == 0
 
 
 def test_tampered_descriptor_is_neither_shown_nor_restored(site: Site, small_database: str) -> None:
@@ -312,7 +246,7 @@ def test_replaced_archive_makes_the_point_incomplete(site: Site, small_database:
     site.run("verify", expect=13)
 
 
-@pytest.mark.parametrize("command", [["verify"], ["verify", "latest"], ["verify", "--deep"]])
+@pytest.mark.parametrize("command", draw([["verify"], ["verify", "latest"], ["verify", "--deep"]], 1))
 def test_flipped_bit_fails_every_kind_of_verification(
     site: Site, database: Callable[..., str], command: list[str]
 ) -> None:

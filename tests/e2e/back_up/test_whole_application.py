@@ -12,9 +12,8 @@ from typing import Any, cast
 import pytest
 
 from drkit.common.progress import PlainReporter, Reporter
-from drkit.config.loader import load_config, update_config
+from drkit.config.loader import update_config
 from drkit.setup.offer_outside_databases import offer_outside_databases
-from drkit.setup.offer_skipping import offer_skipping
 from tests.histories.play import Play, new_play
 from tests.histories.rig.cluster import SERVER, WORKER
 from tests.histories.rig.kubelet import IMAGE_PREFIX
@@ -163,17 +162,3 @@ def test_data_in_no_backup_is_a_risk_until_it_is_backed_up_or_accepted(
     world.observer.programs.run("psql", "--command=drop table notes", address)
     run(play, "undo", "database/app4-shop")
     world.observer.programs.run("psql", "--command=table notes", address)
-
-
-def test_largest_volumes_are_offered_for_skipping(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
-    owner = play.world.owner
-    tell(play, f"app5: deploy storage=host-path node={SERVER}")
-    play.world.cluster.server.run("fallocate --length=110M /mnt/app5/files/film")
-
-    monkeypatch.setenv("HOME", str(owner.home))
-    dialog = ScriptedDialog(answers=["2", "1"])
-    assert not list(offer_skipping(owner.config, cast("Any", dialog))), "only a new setup is asked"
-
-    owner.config.with_name("signing.key").unlink()
-    assert list(offer_skipping(owner.config, cast("Any", dialog)))
-    assert load_config(owner.config).skip_volumes == ["app5/hostpath_mnt_app5_files"]

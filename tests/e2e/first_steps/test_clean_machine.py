@@ -35,7 +35,7 @@ def machine(docker_engine: DockerClient) -> Iterator[AdminMachine]:
         yield running
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_installation_and_quick_start(machine: AdminMachine) -> None:
     machine.type("sudo apt install python3 ca-certificates openssh-client postgresql", [SUDO])
     machine.type(f"cd {CLONE}\n{install_commands()}")

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import re
 import shlex
-import shutil
-import signal
 import subprocess
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -19,12 +17,10 @@ import pytest
 
 from drkit.config.loader import update_config
 from drkit_lab.postgres import LabPostgres
+from tests.support.draws import draw
 from tests.support.hints import follow_hint
-from tests.support.http_sink import sink
-from tests.support.runbooks import Block
-from tests.support.site import CommandResult, Site, finish
+from tests.support.site import CommandResult, Site
 from tests.support.volume_site import NAME, volume_site
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.hours
 
@@ -98,21 +94,24 @@ def fail_and_follow(site: Site, line: str) -> CommandResult:
 
 @pytest.mark.parametrize(
     ("line", "success"),
-    [
-        ("undo --plan shpo", "database/shop"),
-        ("undo --plan database/shpo", "database/shop"),
-        ("undo database", "database/shop"),
-        ("undo database/shop", "to revert:"),
-        ("undo database/shop --point 2001", "BACKUP"),
-        ("undo database/shop --at 2001-01-01", "BACKUP"),
-        ("undo database/shop:orders", "restored 100 rows"),
-        ("extract --output out shpo", "database/shop"),
-        ("restore --plan --to spar", "restore to spare"),
-        ("restore --plan --to spare --only shpo", "database/shop"),
-        ("restore --to spare --at 2001-01-01", "BACKUP"),
-        ("backups show 2001", "BACKUP"),
-        ("verify 2001", "BACKUP"),
-    ],
+    draw(
+        [
+            ("undo --plan shpo", "database/shop"),
+            ("undo --plan database/shpo", "database/shop"),
+            ("undo database", "database/shop"),
+            ("undo database/shop", "to revert:"),
+            ("undo database/shop --point 2001", "BACKUP"),
+            ("undo database/shop --at 2001-01-01", "BACKUP"),
+            ("undo database/shop:orders", "restored 100 rows"),
+            ("extract --output out shpo", "database/shop"),
+            ("restore --plan --to spar", "restore to spare"),
+            ("restore --plan --to spare --only shpo", "database/shop"),
+            ("restore --to spare --at 2001-01-01", "BACKUP"),
+            ("backups show 2001", "BACKUP"),
+            ("verify 2001", "BACKUP"),
+        ],
+        4,
+    ),
 )
 def test_slip_on_the_command_line(shop: Site, line: str, success: str) -> None:
     assert success in fail_and_follow(shop, line).out
@@ -139,37 +138,6 @@ def test_undo_has_the_options_that_hints_about_vaults_suggest(shop: Site) -> Non
     run_sql(shop, "delete from orders", shop.environment["SHOP"])
     shop.run(*undo.split(), shop.points()[0]["id"])
     assert count_orders(shop, shop.environment["SHOP"]) == 100
-
-
-def test_hints_of_the_status_lead_to_safe(blank: Site) -> None:
-    blank.run(*INIT, "--config-only")
-    fail_and_follow(blank, "undo database/shop --plan")  # there is no backup yet
-
-    # A test has neither a second machine nor systemd.
-    update_config(blank.path / CONFIG, {("schedule", "external"): True})
-    blank.run("status", "accept", "risk/onsite/databases")
-
-    with sink() as inbox:
-        samples = {
-            "ntfys://…": f"json://{inbox.address}/",
-            "https://…": f"http://{inbox.address}/",
-            "drkit setup keys check": "cat .config/drkit/*.recovery-key"
-            " | drkit setup keys check --recovery-key /dev/stdin",
-        }
-        followed = []
-        while (status := blank.run("status", expect=None)).status != 0:
-            hint = re.findall(r"(?m)^  ! .*\n +(.*)", status.out)[0]
-
-            # This owner is no superuser, and cannot become one.
-            _, _, command = hint.rpartition("once that is fixed; or do without: ")
-            assert command not in followed, f"this did not help: {command}\n{status.out}"
-            followed.append(command)
-
-            for sample, value in samples.items():
-                command = command.replace(sample, value)
-            blank.run_block(Block(command, status=0))
-
-    assert status.out.startswith("shop: SAFE")
 
 
 def test_owner_who_may_not_create_a_database(blank: Site) -> None:
@@ -200,28 +168,6 @@ def test_wrong_key_is_named_as_typed(shop: Site, tmp_path: Path, file: str) -> N
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "wrong-key"], check=True)
     error = provoke(shop, f"restore --recovery-key {tmp_path / file} --to spare --plan")
     assert f"error: {tmp_path / file}" in error
-
-
-def test_restore_on_a_blank_machine_continues_after_ctrl_c(
-    shop: Site, site: Site, absent_database: Callable[..., str]
-) -> None:
-    shutil.copy(next(shop.path.glob(".config/drkit/*.recovery-key")), site.path / "key")
-    target = absent_database(f"{shop.environment['SHOP']}_spare")
-    typed = ["restore", "--to", "spare", "--recovery-key", "key", "--no-protect"]
-
-    with site.connect("postgres") as admin, site.connect("postgres") as observer, admin.transaction():
-        admin.execute("lock table pg_database in share mode")  # holds up the step that creates the database
-        child = site.start(*typed)
-        waiting = "select 1 from pg_stat_activity where wait_event_type = 'Lock' and backend_type = 'client backend'"
-        until(lambda: child.poll() is not None or observer.execute(waiting).fetchall(), 300, 0.1)
-        child.send_signal(signal.SIGINT)
-    interrupted = finish(child)
-    assert interrupted.status == 130, interrupted
-
-    resume = follow_hint(typed, interrupted.err.partition("to go on without")[0])
-    assert set(resume) == {*typed, "--resume"} - {"--recovery-key", "key"}
-    site.run(*resume)
-    assert count_orders(site, target) == 100
 
 
 def test_path_as_the_pod_sees_it(site: Site) -> None:

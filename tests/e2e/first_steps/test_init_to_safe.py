@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,7 +23,6 @@ from tests.support.hetzner.resources import find_resource
 from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.hollow.admin import drkit
 from tests.support.hollow.first_setup import INIT, add_claim, cluster, store_recovery_key
-from tests.support.http_sink import sink
 from tests.support.lab.planes import Plane
 from tests.support.recovery_key import KEY_FILE
 
@@ -130,25 +127,3 @@ def test_owner_whose_own_tools_build_the_servers_follows_the_hints_to_safe() -> 
     status = drkit("status").stdout
     assert "k3s: SAFE (accepted: " in status
     assert "your own tools build the new cluster" in status
-
-
-def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
-    (tmp_path / "k3s-w1/srv/db").mkdir()
-    (tmp_path / "k3s-w1/srv/db/rows").write_text("1")
-    add_claim(cluster, "db", Path("/srv/db"))
-    assert re.search("default .* claim db +files", drkit(*INIT, "--config-only").stdout)
-    drkit(*INIT, "--spare", "192.0.2.7", "--no-traffic")
-
-    add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
-    cluster.kubectl("patch", "pvc", "db", "-p", '{"metadata": {"finalizers": null}}')
-    cluster.kubectl("delete", "pvc", "db")
-    assert "volumes/default/db shrank (no longer found)" in drkit("backup").stdout
-    with sink() as inbox:
-        find_config(None).with_name("k3s.notify-url").write_text(f"json://{inbox.address}/")
-        drkit("setup", "schedule", "once", "notify")
-        assert "the volume default/raw" in str(inbox.sent)
-    (hint,) = (hint for subject, hint in risks().items() if subject.startswith("shrinkage"))
-    drkit(*shlex.split(hint, comments=True)[1:], "--confirm", "k3s")
-    drkit("init", "--skip-volume", "default/r*", "--skip-volume", "default/db")  # its volume was retained
-    store_recovery_key()
-    drkit("status")

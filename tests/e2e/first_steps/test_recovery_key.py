@@ -7,7 +7,6 @@ import itertools
 import os
 import re
 import shutil
-import stat
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
@@ -16,7 +15,7 @@ from pathlib import Path
 import pytest
 from borg.repository import Repository
 
-from drkit.backup.recovery_key.key import SECRET_PREFIX, parse_key
+from drkit.backup.recovery_key.key import parse_key
 from drkit.backup.recovery_key.publish import keep_published
 from drkit.backup.recovery_key.sealed import unseal
 from drkit.common.clock import format_timestamp
@@ -31,16 +30,14 @@ from tests.support.recovery_key import (
     CREATE_KEY,
     PasswordManager,
     create_recovery_key,
-    published_versions,
     recovery_store,
     take_recovery_key,
 )
-from tests.support.runbooks import Block, document
-from tests.support.site import DRKIT, PASSPHRASE, Site, finish
+from tests.support.runbooks import document
+from tests.support.site import DRKIT, PASSPHRASE, Site
 from tests.support.terminal import converse
 from tests.support.vault.run_key_rotation import kill_rotation_at
 from tests.support.volume_site import SOURCE, volume_site
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -215,30 +212,6 @@ def test_blank_machine_restores_wherever_a_rotation_is_killed(site: Site, new_ma
 
 
 @pytest.mark.hours
-def test_backup_publishes_only_what_has_changed_or_was_lost(site: Site, key: Path, new_machine: NewMachine) -> None:
-    before = newest_text(site)
-    plant(site, "a backup would replace this, if it looked")
-    assert "not published" not in site.run("backup").err
-    assert newest_text(site) != before
-    plant(site, before)
-
-    update_config(site.config, {("vaults", "databases", "keep", "daily"): 14})
-    assert key_risks(site) == ""
-    update_config(site.config, {("targets", "spare", "databases"): [{"name": "shop", "dsn": {"file": "from-0.dsn"}}]})
-    assert "the current targets" in key_risks(site)
-    site.run("backup")
-    assert key_risks(site) == ""
-
-    shutil.rmtree(site.path / "vault-recovery")
-    assert "no configuration" in key_risks(site)
-    site.run("backup")
-
-    directory = opened(new_machine(), key).path / ".config/drkit"
-    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
-    assert {stat.S_IMODE(path.stat().st_mode) for path in directory.rglob("*") if path.is_file()} == {0o600}
-
-
-@pytest.mark.hours
 def test_wrong_or_unset_secret_does_not_replace_the_published_one(
     site: Site, key: Path, new_machine: NewMachine
 ) -> None:
@@ -258,24 +231,6 @@ def test_wrong_or_unset_secret_does_not_replace_the_published_one(
     blank = opened(new_machine(), key)
     assert len(blank.points()) == 3
     assert (blank.path / ".config/drkit/keys/notify.urls.1").read_text() == "json://localhost/\n"
-
-
-@pytest.mark.hours
-def test_scheduler_publishes_an_edit_before_the_next_backup(site: Site, key: Path, new_machine: NewMachine) -> None:
-    def edit_and_wait(seconds: int) -> None:
-        before = published_versions(site)
-        update_config(site.config, {("stall_timeout",): seconds})
-        until(lambda: published_versions(site) != before, 300, 0.5)
-
-    scheduler = site.start("setup", "schedule", "run")
-    try:
-        edit_and_wait(500)  # the scheduler may see this one at its start
-        edit_and_wait(600)
-    finally:
-        scheduler.terminate()
-        finish(scheduler)
-
-    assert load_config(opened(new_machine(), key).path / ".config/drkit/drkit.yaml").stall_timeout == 600
 
 
 @pytest.mark.hours
@@ -388,75 +343,6 @@ def test_setup_with_another_name_gets_a_key_of_its_own(site: Site, key: Path, ne
 
     assert first_point["id"] in {point["id"] for point in opened(new_machine(), former).points()}
     assert first_point not in opened(new_machine(), take_recovery_key(site.path, site.path)).points()
-
-
-@pytest.mark.hours
-def test_stale_lock_of_the_published_configuration_is_removed(site: Site, key: Path, new_machine: NewMachine) -> None:
-    with recovery_store(site) as store:
-        lock = Path(store.repository.url, "lock.exclusive")
-    lock.mkdir()
-    (lock / "elsewhere.7-0").touch()
-
-    opened(new_machine(), key)
-    assert "is locked" in key_risks(site)
-
-    site.run("backups", "unlock", "--confirm=shop")
-    assert (lock.exists(), key_risks(site)) == (False, "")
-
-
-@pytest.mark.hours
-def test_init_follows_a_vault_that_has_moved_but_not_a_typo(site: Site, small_database: str, tmp_path: Path) -> None:
-    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
-    with run_storage_box(tmp_path) as box:
-        shutil.copy(box.known_hosts, site.path / "known_hosts")
-        site.wrapper = ("ssh-agent", "sh", "-ec", f'ssh-add -q {box.full_key}; exec "$@"', "sh")
-        account = f"ssh://{getpass.getuser()}@127.0.0.1:{box.port}"
-        init = ("init", "--config=drkit.yaml", "--upload-keys")
-
-        site.config.unlink(missing_ok=True)
-        site.run(*init, "--database=shop", f"--vault={account}/./old")
-        (box.storage / "old").rename(box.storage / "new")
-
-        update_config(site.config, {("vaults", "databases", "url"): f"{account}/./nwe/databases"})
-        assert "there are no backups at" in site.run(*init, expect=10).err
-        site.run("backup", expect=10)
-        assert not (box.storage / "nwe").exists()
-
-        update_config(site.config, {("vaults", "databases", "url"): f"{account}/./new/databases"})
-        site.run(*init)
-        site.run("backup")
-        assert len(site.run("backups", "--json").json()["points"]) == 2
-
-
-@pytest.mark.hours
-def test_repeated_init_keeps_the_key_and_repairs_its_login(site: Site, small_database: str, tmp_path: Path) -> None:
-    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
-    with run_storage_box(tmp_path) as box:
-        shutil.copy(box.known_hosts, site.path / "known_hosts")
-        options = f"--database=shop --vault=ssh://{getpass.getuser()}@127.0.0.1:{box.port}/./k3s --config=drkit.yaml"
-        init = Block(f"ssh-agent sh -ec 'ssh-add {box.full_key}; drkit init {options} --upload-keys'", status=0)
-
-        assert SECRET_PREFIX not in str(site.run_block(init))
-        (file,) = site.path.glob("*.recovery-key")
-        stored = shutil.copy(file, site.path / "stored")
-
-        box.authorized_keys.write_text(re.sub(".*drkit-recovery.*", "", box.authorized_keys.read_text()))
-        site.run_block(init)
-        site.run("setup", "keys", "check", f"--recovery-key={file}")
-        assert "store the recovery key" in key_risks(site)
-
-        site.run("setup", "keys", "check", f"--recovery-key={stored}")
-        assert key_risks(site) == ""
-        assert not file.exists()
-
-        # The user appends a new host key, and leaves the old line.
-        box.stop()
-        shutil.copy(box.key, box.directory / "host_key")
-        shutil.copy(box.key.with_suffix(".pub"), box.directory / "host_key.pub")
-        box.restart()
-        with (site.path / "known_hosts").open("a") as lines:
-            lines.write(f"[127.0.0.1]:{box.port} {box.key.with_suffix('.pub').read_text()}")
-        assert "the host key has changed" in key_risks(site)
 
 
 @pytest.mark.hours

@@ -41,6 +41,7 @@ def left(site: Site, *options: str) -> dict[str, str]:
     return {change["host"] or change["place"]: change["reason"] for change in changes if change["outcome"] == "left"}
 
 
+@pytest.mark.release
 def test_database_and_storage_box_are_cleaned_and_a_second_setup_stays(shop: Shop, tmp_path: Path) -> None:
     site = shop.site
     site.config.unlink()

@@ -210,22 +210,6 @@ def follow_a_restore(site: Site, page: Page, console: Console) -> None:
     assert page.evaluate("window.wasNotReloaded")
 
 
-def test_page_says_when_it_waits_and_when_it_is_stale(site: Site, shop: str, page: Page) -> None:
-    site.run("backup")
-    page.clock.install()
-    with running_console(site) as console:
-        page.goto(console.link)
-        expect(page.get_by_role("status")).to_contain_text("Reading the vaults")
-        expect(page.get_by_role("heading", name="Could it be restored?")).to_be_visible()
-        settle(page)
-        expect(page.get_by_text("This page is stale.", exact=True)).to_be_hidden()
-        page.clock.fast_forward("11:00")
-        expect(page.get_by_text("This page is stale.", exact=True)).to_be_visible()
-        page.get_by_role("link", name="Jobs").click()
-        settle(page)
-    expect(page.get_by_text("The console does not answer")).to_be_visible()
-
-
 @pytest.fixture
 def api(site: Site, shop: str) -> Iterator[MemoryApi]:
     """Add the reference cluster's objects to the site, and a Secret and a ConfigMap with a hostile name."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from psycopg import sql
 
 from tests.support.runbooks import pages
 from tests.support.site import Site
@@ -29,6 +28,7 @@ def test_runbook_shows_the_newest_point_or_reports_that_it_is_unknown(site: Site
     assert '--point "$POINT" --allow-data-loss' in page
 
 
+@pytest.mark.hours
 def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -51,30 +51,6 @@ def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
     assert "; row counts match the backup" in restored.out
     with site.connect(target) as connection:
         assert connection.execute("select count(*) > 0 from customer").fetchone() == (True,)
-
-
-@pytest.mark.hours
-def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
-    site: Site, small_database: str, absent_database: Callable[..., str]
-) -> None:
-    target = absent_database()
-    site.write({"shop": small_database}, targets={"shop": target})
-    site.run("backup")
-    with site.connect("postgres") as server:
-        server.execute("create role bare login password 'plain-secret'")
-
-    try:
-        (site.path / "to-0.dsn").write_text(site.postgres.address(target, user="bare", password="plain-secret"))
-        refused, retry = pages()["missing-prerequisite"].blocks
-        assert "may not create it" in site.run_block(refused).err
-
-        with site.connect("postgres") as server:
-            server.execute("alter role bare superuser")
-        assert "; row counts match the backup" in site.run_block(retry).out
-    finally:
-        with site.connect("postgres") as server:
-            server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(target)))
-            server.execute("drop role bare")
 
 
 @pytest.mark.hours

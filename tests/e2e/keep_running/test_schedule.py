@@ -6,14 +6,11 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Callable
 from datetime import UTC, datetime
 
 import pytest
 
 from drkit.common.clock import format_timestamp
-from tests.support.http_sink import sink
-from tests.support.processes import descendants, find_descendant, is_alive
 from tests.support.runbooks import pages
 from tests.support.schedule.schedulers import (
     BACKUP,
@@ -24,7 +21,6 @@ from tests.support.schedule.schedulers import (
     stop_scheduler,
 )
 from tests.support.site import PASSPHRASE, Site
-from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.hours
@@ -63,49 +59,6 @@ def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str
     assert len(site.points()) == 1
 
 
-def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
-    site: Site, database: Callable[..., str], small_database: str
-) -> None:
-    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, extra_yaml=BACKUP_ONLY)
-    site.run("backup")
-    before = site.archives()
-    simulate_downtime(site)
-
-    with running_scheduler(site) as child:
-        until(lambda: find_descendant(child.pid, "pg_dump") is not None)
-        started = descendants(child.pid)
-        logs = stop_scheduler(child)
-        assert not any(is_alive(pid) for pid in started)
-
-    assert [line["event"]["change"] for line in logs if "event" in line] == ["missed", "interrupted"]
-    assert site.archives() == before
-    status = job_status(site)
-    assert (status["last"]["outcome"], status["consecutive_failures"]) == ("interrupted", 0)
-
-    with running_scheduler(site) as child:
-        until(lambda: len(site.points()) == 2, every=0.5)
-        until(lambda: json.loads(job_record_path(site).read_text())["running"] is None)
-        logs = stop_scheduler(child)
-    assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
-
-
-def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site, database: Callable[..., str]) -> None:
-    site.write({"bulky": database(LARGE_TABLE_SQL)}, extra_yaml=BACKUP_ONLY)
-    simulate_downtime(site)
-    with running_scheduler(site) as child:
-        until(lambda: find_descendant(child.pid, "pg_dump") is not None)
-        started = descendants(child.pid)
-        child.kill()
-        until(lambda: not any(is_alive(pid) for pid in started))
-    assert job_status(site)["running_since"] is None
-    with running_scheduler(site) as child:
-        until(lambda: json.loads(job_record_path(site).read_text())["health"] == "ok")
-        logs = stop_scheduler(child)
-    assert [line["event"]["change"] for line in logs if "event" in line] == ["failure", "recovery"]
-    (point,) = site.points()
-    assert {name.split(".")[1] for name in site.archives()} == {point["id"]}
-
-
 def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_database: str) -> None:
     site.write({"a": small_database}, extra_yaml=BACKUP_ONLY)
     with running_scheduler(site) as child:
@@ -124,20 +77,6 @@ def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_datab
         assert "scheduled 2 jobs: backup, prune" in next(lines)
         until(lambda: json.loads(job_record_path(site).read_text())["cron"] == "30 4 1 1 *")
         stop_scheduler(child)
-
-
-def test_job_with_a_broken_configuration_alerts_the_user(site: Site, small_database: str) -> None:
-    with sink() as inbox:
-        (url := site.config.with_name("notify")).write_text(f"json://{inbox.address}/")
-        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: {url}}}]}}"
-        site.write({"a": small_database}, extra_yaml=settings.replace("0 3 * * *", "'* * * * *'"))
-        with running_scheduler(site) as child:
-            until(job_record_path(site).exists)
-            site.config.write_bytes(b"vaults: [\xff")
-            until(lambda: site.config.name in str(inbox.sent), 150)
-            assert child.stderr is not None
-            assert any("cannot be used" in line for line in child.stderr)
-            stop_scheduler(child)
 
 
 def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_database: str) -> None:

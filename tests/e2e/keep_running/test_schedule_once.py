@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import json
-import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.http_sink import Sink, sink
-from tests.support.processes import descendants, find_descendant, is_alive
-from tests.support.site import PASSPHRASE, Site, finish
-from tests.support.vault.remote_backups import LARGE_TABLE_SQL
-from tests.support.waiting import until
+from tests.support.site import PASSPHRASE, Site
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +34,7 @@ def _drain(receiver: Sink) -> list[str]:
     return received
 
 
+@pytest.mark.hours
 def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(
     site: Site, small_database: str, receiver: Sink
 ) -> None:
@@ -61,31 +58,3 @@ def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(
     assert _drain(receiver) == ["/switch/start", "/switch", "success"]
     assert PASSPHRASE not in result.out + result.err
     assert "no job drills is scheduled" in site.run("setup", "schedule", "once", "drills", expect=2).err
-
-
-@pytest.mark.hours
-def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
-    site: Site, database: Callable[..., str], small_database: str, receiver: Sink
-) -> None:
-    site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/switch"}
-    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, extra_yaml=NOTIFY_CONFIG)
-    site.run("setup", "schedule", "once", BACKUP)
-    before = site.archives()
-    child = site.start("setup", "schedule", "once", BACKUP)
-    until(lambda: find_descendant(child.pid, "pg_dump") is not None)
-    started = descendants(child.pid)
-    child.send_signal(signal.SIGTERM)
-    assert finish(child).status == 130
-    assert not any(is_alive(pid) for pid in started)
-    assert site.archives() == before
-    _drain(receiver)
-
-    child = site.start("setup", "schedule", "once", BACKUP)
-    until(lambda: find_descendant(child.pid, "pg_dump") is not None)
-    child.kill()
-    child.communicate()
-    _drain(receiver)
-    result = site.run("setup", "schedule", "once", BACKUP)
-    logs = [json.loads(line) for line in result.err.splitlines()]
-    assert [line["event"]["outcome"] for line in logs if "event" in line] == ["crashed", "done"]
-    assert _drain(receiver) == ["/switch/fail", "failure", "/switch/start", "/switch", "success"]

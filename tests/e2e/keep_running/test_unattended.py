@@ -28,7 +28,7 @@ import pytest
 
 from tests.support.unattended.clock import run_with_own_clock
 
-pytestmark = [pytest.mark.hours, pytest.mark.own_borg, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.own_borg, pytest.mark.timeout(1800)]
 
 
 def test_eventful_days_need_no_attention() -> None:

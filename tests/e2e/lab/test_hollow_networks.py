@@ -14,7 +14,7 @@ from tests.support.site import Site
 
 __all__ = ["network", "owner"]
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 
 
 def test_firewalls_filter_only_the_public_interface(owner: Site, network: HollowNetwork) -> None:

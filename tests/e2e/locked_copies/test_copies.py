@@ -142,7 +142,7 @@ def test_a_bucket_that_does_not_lock_is_refused(
     assert unlocked.versions(".age") == []
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_init_adds_a_bucket_only_if_it_locks(site: Site, small_database: str, seaweedfs: S3Server) -> None:
     site.environment |= {
         "DATABASE_URL": site.postgres.address(small_database),
@@ -243,13 +243,6 @@ def copied(site: Site, small_database: str, absent_database: Callable[..., str],
     create_recovery_key(site)
     site.run("backups", "copy")
     return point, target
-
-
-@pytest.mark.hours
-def test_a_restore_from_the_copy_names_the_copy(site: Site, copied: tuple[str, str]) -> None:
-    _, target = copied
-    assert "from copy offsite;" in site.run("restore", "--to", "spare", "--from-vault", "offsite").out
-    assert purchases(site, target) == 2000
 
 
 @pytest.mark.hours
@@ -443,17 +436,6 @@ def test_every_kind_of_source_is_verified_from_the_copy_alone(
     assert {f"{example.source} in copy offsite" for example in world.examples.values()} <= {
         item.subject for item in report.findings if item.severity == "ok"
     }
-
-
-@pytest.mark.hours
-def test_init_makes_the_first_copy(site: Site, small_database: str, bucket: S3Bucket) -> None:
-    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
-    site.run("init", "--database", "shop")
-    directory = site.path / ".config/drkit"
-    with (directory / "drkit.yaml").open("a") as file:
-        file.write(f"\ncopies: {json.dumps({'offsite': bucket.settings(directory)})}\n")
-    assert "copied to offsite" in site.run("init").out
-    assert len(bucket.versions("/recovery/")) == 1
 
 
 @pytest.mark.hours

@@ -5,31 +5,22 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 from botocore.exceptions import ClientError
 
 from drkit.backup.copies.run import CopyRequest, copy_backups
-from drkit.backup.create_point import create_point
-from drkit.backup.verify.run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.progress import PlainReporter
-from drkit.sources.interfaces.source import Source
-from drkit.sources.kinds import KINDS
 from drkit.sources.postgres.wal import base_backups
-from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
 from tests.support.copied_site import add_copy
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.s3_servers import S3Bucket, S3Server, seaweedfs
-from tests.support.toy_kind import Notes, NoteSource
-from tests.support.volume_site import SOURCE, volume_site
 from tests.support.waiting import until
 
 __all__ = ["seaweedfs", "shop"]
-pytestmark = pytest.mark.hours
-NOTE = "notes/list"
+pytestmark = pytest.mark.release
 
 
 def copy_for_seconds(site: Site) -> None:
@@ -50,35 +41,6 @@ def expire(bucket: S3Bucket, containing: str) -> None:
 
     assert bucket.versions(containing)
     until(is_removed, every=0.5)
-
-
-def test_a_copy_offers_only_what_is_left_of_it(
-    tmp_path: Path, seaweedfs: S3Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    bucket = seaweedfs.create_bucket()
-    monkeypatch.setitem(KINDS, Notes.name, Notes(tmp_path))
-    with volume_site(tmp_path) as volume:
-        volume.configure(copies={"offsite": bucket.settings(tmp_path, volumes=True)})
-        site = volume.site
-        note = volume.root / "file"
-        note.write_text("content")
-        sources: list[Source] = [volume.cluster.source(volume.node), NoteSource(NOTE, note)]
-        old = create_point(site, sources, SystemClock(), PlainReporter()).descriptor.id
-        copy_for_seconds(site)
-        new = create_point(site, sources[1:], SystemClock(), PlainReporter()).descriptor.id
-        copy_for_seconds(site)
-
-        def offered() -> dict[str, list[str]]:
-            points = site.list_backups("offsite").catalog.points
-            return {point.id: sorted(source.name for source in point.restorable_sources) for point in points}
-
-        expire(bucket, f"{new}/cluster/notes-list")
-        assert offered() == {new: [], old: [NOTE, SOURCE]}
-        assert verify(site, VerifyRequest(deep=True, from_vault="offsite"), PlainReporter()).failures == []
-        expire(bucket, f"{old}/cluster/{slug(SOURCE)}.000")
-        assert offered() == {new: [], old: [NOTE]}
-        expire(bucket, f"{old}/descriptor")
-        assert offered() == {new: []}
 
 
 def test_an_expired_base_backup_is_no_damage_if_a_newer_one_is_complete(

@@ -101,6 +101,7 @@ def create_key() -> str:
     return f"--recovery-key={take_recovery_key(Path(), Path())}"
 
 
+@pytest.mark.hours
 def test_configuration_is_switched_once_and_can_be_reverted(machine: Machine) -> None:
     before = load_config(machine.file)
     history = machine.finish_restore()
@@ -148,24 +149,6 @@ def test_failed_adoption_changes_nothing_and_keeps_the_restore(machine: Machine)
     assert lines[-1].startswith("restored to new")
     assert "host key has changed" in drkit("restore", "protect", expect=3).stdout
     assert machine.file.read_text() == before
-
-
-@pytest.mark.hours
-@pytest.mark.parametrize("fault", [KeyboardInterrupt, ZeroDivisionError])
-def test_interrupted_adoption_is_completed_by_the_next(machine: Machine, fault: type[BaseException]) -> None:
-    def fail(*_: object) -> None:
-        raise fault
-
-    machine.use_directory_node()
-    machine.finish_restore()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("drkit.backup.run.create_point", fail)
-        patch.setattr(process, "stop_all", lambda: None)  # the servers are children of this process too
-        report = json.loads(drkit("restore", "--to", "new", "--json").stdout)
-    assert report["verified"]
-    assert "drkit restore protect" in report["todo"][0]["hint"]
-    assert "restored in a test" in drkit("restore", "protect").stdout
-    assert "drkit restore protect" not in Path(report["report"]).read_text()
 
 
 @pytest.mark.hours

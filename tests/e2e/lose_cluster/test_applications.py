@@ -23,7 +23,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 IN_CI = [application for application in APPLICATIONS if application.name == "miniflux"]
 
 
-@pytest.mark.parametrize("application", variants(APPLICATIONS, main=IN_CI), ids=lambda application: application.name)
+@pytest.mark.parametrize(
+    "application", variants(APPLICATIONS, main=IN_CI, others="release"), ids=lambda application: application.name
+)
 def test_application_works_after_the_loss_of_its_data(
     application: Application, site: Site, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

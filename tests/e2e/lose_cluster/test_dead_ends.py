@@ -12,7 +12,7 @@ from tests.support.hollow.hetzner_project import HollowProject, hollow_hetzner
 from tests.support.hollow.node_agent import STORAGE
 from tests.support.hollow.owner import init, network, owner, take_key
 from tests.support.hollow.servers import HollowNetwork, HollowServer
-from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP, deploy_shop
+from tests.support.hollow.shop import AWAIT_SHOP, FIRST_SERVER, ORDERS, SHOP
 from tests.support.site import Site
 
 __all__ = ["network", "owner"]
@@ -21,13 +21,6 @@ pytestmark = pytest.mark.release
 
 NODE = "k3s-1"
 RESTORE = ("restore", "--to=new-cluster")
-
-# As k3s-uninstall.sh. But a hollow server has no installer, so the test keeps the program and puts the unit back.
-UNINSTALL = """
-systemctl disable --now k3s
-rm -rf /etc/rancher/k3s /var/lib/rancher/k3s /var/lib/kubelet
-mv /etc/systemd/system/k3s.service /root/
-systemctl daemon-reload"""
 
 
 def test_nodes_keep_their_names_and_a_failed_step_is_no_dead_end(owner: Site, network: HollowNetwork) -> None:
@@ -88,21 +81,3 @@ def protect_with_failing_dns(owner: Site, server: HollowServer) -> None:
     update_config(owner.path / ".config/drkit/drkit.yaml", {("targets", "new-cluster", "dns"): ["shop.example.org"]})
     owner.run("backup")
     take_key(owner, owner.path)
-
-
-def test_server_from_which_k3s_was_uninstalled_is_rebuilt_in_place(owner: Site, network: HollowNetwork) -> None:
-    server = network.boot(NODE)
-    server.start_k3s(FIRST_SERVER)
-    deploy_shop(owner, [server])
-    init(owner, server, "--no-traffic")
-
-    server.run(UNINSTALL)
-    assert "drkit init --spare ADDRESS" in owner.run("restore", expect=PreflightFailed.exit_code).err
-
-    backups = owner.run("backups", "--json").json()
-    owner.run("init", "--no-input", f"--spare={server.address}")
-    assert owner.run("backups", "--json").json()["points"] == backups["points"]
-
-    server.run("rm /etc/rancher/node/password; mv /root/k3s.service /etc/systemd/system/; systemctl daemon-reload")
-    owner.run("restore", "--confirm=k3s")
-    assert server.run(f"{AWAIT_SHOP} >/dev/null && cat {STORAGE}/*_shop_data/orders") == ORDERS

@@ -42,7 +42,11 @@ class Backup(NamedTuple):
     acknowledged_before: set[str]
 
 
-@pytest.mark.parametrize("application", [Gitea(), Synapse()], ids=lambda application: application.name)
+@pytest.mark.parametrize(
+    "application",
+    [Gitea(), pytest.param(Synapse(), marks=pytest.mark.release)],
+    ids=lambda application: application.name,
+)
 def test_backup_under_load_comes_back_whole(application: Application, tmp_path_factory: pytest.TempPathFactory) -> None:
     judge = Judge(application)
     start = partial(run_process, application, application.install(), tmp_path_factory.mktemp("application"))

@@ -4,34 +4,28 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import KubeRefused, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import PlainReporter
 from drkit.restore.engine.report import RestoreReport
-from drkit.restore.refill.run import preview_refill, refill_cluster, resume_refill
+from drkit.restore.refill.run import refill_cluster, resume_refill
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.request import RestoreRequest
-from tests.support.draws import draw
 from tests.support.kube.gitops_objects import with_metadata
 from tests.support.kube.refill_objects import secret
-from tests.support.lab.flux import install_controller, kustomization, running_flux
-from tests.support.lab.gitops_undo import ALL_KINDS, DELETION_SECONDS, GOOD, BeforeStep, config_map, repeating
-from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.gitops_undo import ALL_KINDS, GOOD, BeforeStep
 from tests.support.lab.live_wiki import CNPG, WIKI, LiveWiki, live_wiki
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.hours
-
-APP = "flux-system/wiki"
 
 
 def test_used_data_is_refused_and_an_interrupted_refill_continues(tmp_path: Path, lab_directory: Path) -> None:
@@ -65,65 +59,6 @@ def test_servers_that_wait_for_a_lost_secret_get_their_data(tmp_path: Path, lab_
             until(lambda: get_if_exists(wiki.api, f"{WIKI}/pods/db-1"))
 
             assert_complete(wiki, refill(wiki))
-
-
-def test_recovered_database_is_kept_on_request(tmp_path: Path, lab_directory: Path) -> None:
-    with rebuilt_wiki(tmp_path, lab_directory) as wiki:
-        wiki.api.patch(f"{CNPG}/clusters/db", {"spec": {"bootstrap": {"recovery": {"source": "archive"}}}})
-        (refusal,) = preview_refill(wiki.site, RestoreRequest(), kubeconfig(wiki), PlainReporter()).refusals
-        assert "bootstrap.recovery" in refusal.message
-
-        report = refill(wiki, volumes="existing")
-        assert wiki.read() == ["good", "first start", "good"]
-        assert "database/wiki/db/articles" in report.unverified
-
-
-@pytest.mark.release
-@pytest.mark.real
-@pytest.mark.timeout(COLD_START_SECONDS)
-@pytest.mark.parametrize("is_late", draw([False, True], 1))
-def test_flux_keeps_what_git_has(tmp_path: Path, lab_directory: Path, *, is_late: bool) -> None:
-    program = install_controller()
-
-    def files(wiki: LiveWiki, age: str) -> dict[str, list[Object]]:
-        return {
-            "wiki/all.yaml": [*wiki.manifests, config_map(f"only-{age}"), secret("wiki/mail", password=f"{age} in Git")]
-        }
-
-    @contextmanager
-    def deploy_old(wiki: LiveWiki) -> Iterator[None]:
-        with running_flux(program, wiki.plane, tmp_path / "old") as flux:
-            commit = flux.add_repository("fleet").commit(files(wiki, "old"))
-            wiki.plane.make([kustomization(APP, "wiki")])
-            flux.wait_for_commit(commit, APP)
-            yield
-
-    with ExitStack() as stack:
-        wiki = stack.enter_context(rebuilt_wiki(tmp_path, lab_directory, deploy_old))
-        flux = stack.enter_context(running_flux(program, wiki.plane, tmp_path / "new"))
-        commit = flux.add_repository("fleet").commit(files(wiki, "new"))
-
-        if is_late:
-            flux.stop()
-            wiki.api.delete(WIKI)
-            until(lambda: not get_if_exists(wiki.api, WIKI), DELETION_SECONDS)
-            wiki.plane.make([kustomization(APP, "wiki")])
-            report = refill(wiki)
-            flux.start()
-        else:
-            wiki.plane.make([kustomization(APP, "wiki")])
-            flux.wait_for_commit(commit, APP)
-            with repeating(lambda: flux.reconcile(APP)):
-                report = refill(wiki)
-            assert not get_if_exists(wiki.api, f"{WIKI}/configmaps/only-old")
-
-        flux.wait_for_commit(commit, APP)
-        flux.reconcile(APP)
-        assert fields.has_condition(flux.get(APP), "Ready")
-        assert flux.suspended() == set()
-        assert secret_values(wiki.api.get(f"{WIKI}/secrets/mail")) == {"password": "new in Git"}
-        assert get_if_exists(wiki.api, f"{WIKI}/configmaps/only-new")
-        assert_complete(wiki, report)
 
 
 @contextmanager

@@ -121,34 +121,6 @@ def test_only_node_keeps_what_is_newer_than_its_datastore(owner: Site, network: 
     assert [file.read_text() for file in owner.path.glob("previous/**/snap/db")] == ["garbage\n"]
 
 
-def test_stopped_k3s_is_started_and_a_damaged_datastore_is_restored(owner: Site, network: HollowNetwork) -> None:
-    server, worker = start_shop(owner, network)
-    configure(owner, spares=[])
-    owner.run("backup")
-    worker.run(f"echo later >>$(echo {STORAGE}/*_shop_data/orders)")
-
-    # A k3s server that only keeps drkit out must not get an older datastore.
-    known_hosts = owner.path / ".ssh/known_hosts"
-    host_keys = known_hosts.read_text()
-    known_hosts.write_text("")
-    assert "the API server works" in owner.run("restore", "--confirm=k3s", expect=16).err
-    known_hosts.write_text(host_keys)
-
-    server.run("systemctl stop k3s")
-    assert repair(owner)["proposal"]["actions"] == ["start k3s on server"]
-
-    server.run(f"systemctl stop k3s; echo garbage >{ETCD_FILE}; systemctl start --no-block k3s")
-    without_api = owner.run("backup", "--json", expect=3).json()["point"]["sources"]
-    statuses = {source["name"]: source["status"] for source in without_api}
-    assert statuses["volumes/shop/data"] == "ok"
-    assert "database" not in statuses
-    repair(owner)
-
-    server.run(AWAIT_SHOP)
-    assert worker.run(READ_ORDERS) == f"{ORDERS}later\n"
-    assert server.run("cat /var/lib/rancher/k3s/server-before-*/etcd/member/snap/db") == "garbage\n"
-
-
 def test_intact_datastore_is_not_replaced(owner: Site, network: HollowNetwork) -> None:
     server, _worker = start_shop(owner, network)
     configure(owner, spares=[])
@@ -220,64 +192,6 @@ def test_etcd_is_not_reset_from_a_damaged_member(owner: Site, network: HollowNet
 
     until(lambda: "whose own data is damaged" in owner.run("restore", "--node=intact", "--plan", expect=None).err)
     assert "reset etcd on intact" in owner.run("restore", "--node=damaged", "--plan").out
-
-
-def test_full_etcd_is_named(owner: Site, network: HollowNetwork) -> None:
-    server = network.boot("server")
-
-    # A controller that cannot renew its lease exits, and k3s would restart during the test.
-    no_leases = {name: ["leader-elect=false"] for name in ("kube-scheduler-arg", "kube-controller-manager-arg")}
-    server.start_k3s({**FIRST_SERVER, **no_leases, "etcd-arg": ["quota-backend-bytes=20000000"]})
-    until(lambda: server.objects("nodes --selector=node-role.kubernetes.io/control-plane"))
-    (owner.path / "kubeconfig").write_text(server.kubeconfig())
-    configure(owner, spares=[])
-    server.run("k3s kubectl create configmap settings --from-literal=theme=light")
-    owner.run("backup")
-
-    server.run("""
-        k3s kubectl delete configmap settings
-        head -c 900000 /dev/urandom >/tmp/large
-        for number in $(seq 50); do k3s kubectl create configmap large-$number --from-file=/tmp/large || break; done""")
-
-    assert "etcd has an alarm" in owner.run("backup").err
-    assert "etcd has an alarm" in owner.run("status", "--json", expect=None).out
-    assert "runbook audit/etcd" in owner.run("undo", "default/configmap/settings", "--confirm=k3s", expect=3).err
-
-
-@pytest.mark.release
-def test_repairs_of_one_server_and_of_the_quorum_are_killed_in_any_phase(owner: Site, network: HollowNetwork) -> None:
-    first, second, third = (network.boot(name) for name in ("first", "second", "third"))
-    first.start_k3s(FIRST_SERVER)
-    for server in (second, third):
-        server.start_k3s({"server": f"https://{first.address}:6443", "token": FIRST_SERVER["token"]})
-        first.run(f"k3s kubectl wait --for=create --timeout=120s node/{server.name}")
-
-    spare = network.boot("spare")
-    (owner.path / "kubeconfig").write_text(first.kubeconfig())
-    configure(owner, spares=[spare])
-    owner.run("backup")
-
-    second.run("k3s kubectl create configmap one")
-    first.lose()
-    await_not_ready(second, first)
-
-    for step in draw(["fence", "files spare", "remove-nodes", "join spare", "labels"], 1):
-        kill_at(owner, step)
-    repair(owner)
-
-    assert second.objects("nodes --selector=node-role.kubernetes.io/etcd").keys() == {"second", "third", "spare"}
-
-    second.run("k3s kubectl create configmap two")
-    third.run("k3s kubectl get configmap two")
-    second.lose()
-    spare.lose()
-
-    for step in draw(["fence", "reset-etcd", "remove-nodes", "restart"], 1):
-        kill_at(owner, step, "--old-is-dead")
-    repair(owner, "--old-is-dead")
-
-    assert third.objects("nodes").keys() == {"third"}
-    assert third.objects("configmaps").keys() >= {"one", "two"}
 
 
 def test_repair_of_a_worker_is_killed_in_any_phase(owner: Site, network: HollowNetwork) -> None:

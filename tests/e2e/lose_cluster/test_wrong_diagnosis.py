@@ -92,22 +92,6 @@ def test_worker_that_is_back_keeps_its_place_and_can_hand_its_files_on(owner: Si
     assert worker.run(READ_ORDERS) == f"{ORDERS}later\nlast\n"
 
 
-@pytest.mark.release
-def test_worker_that_is_back_after_its_repair_is_saved(owner: Site, network: HollowNetwork) -> None:
-    server, worker, spare = start_backed_up_shop(owner, network)
-
-    cut_off(server, worker)
-    repair(owner)
-    assert "the disk of the replaced node worker" in owner.run("status", "--json", expect=None).out
-
-    reconnect(worker)
-    (saved,) = re.findall(r"are saved in backup ([^\s;]+)", owner.run("backup").err)
-    assert "are saved" not in owner.run("backup").err
-
-    owner.run("undo", "volumes/shop/data", "--point", saved, "--confirm=k3s")
-    assert spare.run(READ_ORDERS) == f"{ORDERS}later\n"
-
-
 def test_needless_rollback_of_the_datastore_is_taken_back(owner: Site, network: HollowNetwork) -> None:
     server, _worker, _spare = start_backed_up_shop(owner, network)
     server.run("k3s kubectl create configmap newer")

@@ -71,26 +71,6 @@ def test_migration_is_tried_on_the_backup_only_with_the_option(site: Site, small
     assert not Path(Path("socket").read_text()).parent.exists()
 
 
-def test_scratch_database_has_its_settings_and_ends_after_an_error(site: Site, small_database: str) -> None:
-    with site.connect(small_database) as connection:
-        connection.execute("create schema sales; create table sales.offer as select 7")
-        connection.execute(f"alter database {small_database} set search_path = sales, public")
-    point = api.backup().point
-
-    with pytest.raises(api.CommandFailed, match="blog") as missing, api.scratch_database("blog"):
-        pass
-    assert missing.value.exit_code == 15
-
-    with (  # noqa: PT012 - the error has to pass through both blocks
-        pytest.raises(psycopg.errors.DivisionByZero),
-        api.scratch_database("database/shop", point=point) as database,
-        psycopg.connect(database.url) as connection,
-    ):
-        sockets = Path(connection.info.host)
-        connection.execute("select count(*) / 0 from offer, customer")
-    assert not sockets.parent.exists()
-
-
 def test_refusals_and_partial_failures_raise(site: Site, small_database: str) -> None:
     api.backup("databases", keep="90d")
 

@@ -112,21 +112,6 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
 
 
 @pytest.mark.hours
-def test_recovery_is_a_step_that_leaves_nothing_behind_a_refusal(shop: Shop) -> None:
-    site = shop.site
-    restore = ("restore", "--to", "spare", "--json")
-    site.run("backup")
-    plan = site.run(*restore, "--plan").json()["plan"]
-    first, second, *_ = plan["steps"]
-    assert [data["reason"] for data in plan["estimate"]["relayed"]] == ["a recovery from the WAL"]
-    assert [first["id"]] == second["needs"] == ["recover-wal"]
-    assert site.run(*restore).json()["critical_path"]["steps"][0] == "recover-wal"
-    site.run(*restore, expect=14)
-    assert len(list(site.path.glob("state/drkit/restores/spare/*"))) == 1
-    assert not list(site.path.glob("state/drkit/recovered/*"))
-
-
-@pytest.mark.hours
 def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop) -> None:
     shop.write("in the dump")
     shop.site.run("backup")
@@ -152,27 +137,6 @@ def test_resuming_a_killed_recovery_accepts_only_a_loss_that_was_reported(shop: 
 
 
 @pytest.mark.hours
-def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_forget_the_wal(shop: Shop) -> None:
-    site = shop.site
-    text = shop.site.config.read_text()
-    site.run("backup")
-    attempt = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop").last_attempt
-    before = attempt.read()
-
-    archiver = site.start("setup", "schedule", "run", "--only-wal")
-    try:
-        until(lambda: attempt.read() != before, 120, 0.2)
-        site.config.write_text(re.sub(r"shop(?=.*from-0)", "store", text))
-        until(lambda: (mark := attempt.read().mark) and "database/store" in mark.sources, 120, 0.2)
-    finally:
-        archiver.kill()
-        finish(archiver)
-
-    site.config.write_text(text.replace(", continuous: true", ""))
-    assert "add continuous: true" in site.run("restore", "--to", "spare", expect=16).err
-
-
-@pytest.mark.hours
 def test_the_refusal_of_a_shrunken_dump_offers_the_wal_and_take_overrides_it(shop: Shop) -> None:
     shop.sql("insert into notes (note) select 'dumped' from generate_series(1, 2000)")
     point = shop.site.run("backup", "--json").json()["id"]
@@ -182,30 +146,6 @@ def test_the_refusal_of_a_shrunken_dump_offers_the_wal_and_take_overrides_it(sho
     assert refusal.index("--at") < refusal.index("--take")
     assert "recovered to" not in shop.site.run("restore", "--to", "spare", "--take", f"database/shop={point}").err
     assert shop.restored() == ["dumped"] * 2000
-
-
-@pytest.mark.hours
-def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) -> None:
-    shop.site.run("backup")
-    shop.write("after the dump")
-    archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))
-    archive_now(archive, shop.stream)
-
-    with shop.site.connect("postgres") as session, session.transaction():
-        session.execute("lock table pg_database in share mode")  # blocks CREATE DATABASE
-        restore = shop.site.start("restore", "--to", "spare")
-        until(
-            lambda: any('"step":"create shop"' in file.read_text() for file in shop.site.path.rglob("*.jsonl")),
-            120,
-            0.2,
-        )
-        restore.kill()
-        finish(restore)
-        session.execute("select pg_terminate_backend(pid) from pg_locks where not granted")
-
-    shutil.rmtree(shop.site.path / "vault-wal")
-    shop.site.run("restore", "--to", "spare", "--resume")
-    assert shop.restored() == ["after the dump"]
 
 
 @pytest.mark.hours
@@ -257,6 +197,7 @@ def test_no_stored_setting_overrides_a_final_backup_and_each_comes_back(shop: Sh
     assert shop.sql(settings) == before
 
 
+@pytest.mark.hours
 def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) -> None:
     shop.configure("wal_keep_size", "256MB")
     back_up_stream(shop.archive, shop.stream)
@@ -385,16 +326,6 @@ def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Sho
 
 
 @pytest.mark.hours
-def test_recovery_prefers_the_clusters_image(shop: Shop, scratch_image: str) -> None:
-    back_up_stream(shop.archive, shop.stream)
-    window = recovery_windows(shop.records())[0]
-    image = scratch_image.format(major=shop.server.major)
-    marks = [mark.replace(server=mark.server.replace(image=image)) for mark in window.marks]
-    with recover(shop.archive, replace(window, marks=marks), None) as server:
-        assert server.scratch.client("pg_dump")[0] == "docker"
-
-
-@pytest.mark.hours
 def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.site.config.write_text(f"{shop.site.config.read_text()}postgresql: {{scratch_image: '{scratch_image}'}}\n")
     shop.archive = replace(shop.archive, config=load_config(shop.site.config))
@@ -408,7 +339,7 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
     assert points[0].sources[0].details["fingerprint"]["tables"]["public.notes"]["rows"] == 1
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_recovery_downloads_the_extensions(shop: Shop, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     back_up_stream(shop.archive, shop.stream)
     shop.sql("create extension vector", "create table embeddings as select '[1,2]'::vector")

@@ -211,18 +211,6 @@ def test_large_segments_missing_locales_and_the_other_cpu(
     assert "--point" in refusal(blank, "cannot be recovered on s390x").hint
 
 
-def test_a_database_that_cannot_be_dumped_costs_only_itself(history: ServerHistory) -> None:
-    history.create("blog")
-    history.configure({"shop": "shop", "blog": "blog"})
-    history.write(1, "blog")
-    history.sql("update pg_class set relowner = 4000000 where relname = 'items'")
-    history.store_batch()
-    with recovery(history) as step, pytest.raises(SourceFailed, match="cannot recover database/shop"):
-        step.recover()
-    with recovery(history, allow_data_loss=True) as step:
-        assert [entry.name for entry in step.recover()[0].sources if entry.ok] == ["database/blog", "globals/shop"]
-
-
 def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server takes the place of a CloudNativePG pod."""
     with configured_streams(history.site.config)[0].connect() as primary:

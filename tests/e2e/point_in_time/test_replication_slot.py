@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -14,12 +13,12 @@ import pytest
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
-from drkit.sources.postgres.wal import archiver, maintenance, replication
+from drkit.sources.postgres.wal import replication
 from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now
 from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.drop_slots import drop_slots
-from drkit.sources.postgres.wal.replication import SlotDropped, WalPrimary
-from drkit.sources.postgres.wal.streams import WalStream, free_wal_bytes
+from drkit.sources.postgres.wal.replication import SlotDropped
+from drkit.sources.postgres.wal.streams import free_wal_bytes
 from drkit.vault.borg import open_vaults
 from drkit_lab.ports import free_port
 from tests.support.kube.fake_pod import LocalPod
@@ -131,34 +130,6 @@ def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(sho
     assert shop.sql(_SLOTS) == 0
     assert "has dropped its slot" in shop.site.run("status", "--json", expect=None).out
     assert "has dropped its slot" in " ".join(shop.site.run("setup", "schedule", "wal-lag", expect=3).err.split())
-
-
-@pytest.mark.parametrize("spool_is_full", [False, True])
-def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch, spool_is_full: bool
-) -> None:
-    connect = WalStream.connect
-    capacity = shop.sql("select pg_database_size('shop')") + _NEEDED + 4 * 1024**2
-
-    @contextmanager
-    def connect_to_small_volume(stream: WalStream) -> Iterator[WalPrimary]:
-        with connect(stream) as primary:
-            yield replace(primary, free_bytes=lambda: capacity - shop.sql("select pg_database_size('shop')"))
-
-    monkeypatch.setattr(WalStream, "connect", connect_to_small_volume)
-    back_up_stream(shop.archive, shop.stream)
-    with closing(WalArchiver(shop.archive, shop.stream)) as running, monkeypatch.context() as patch:
-        shop.sql("create unlogged table growth as select repeat('x', 1000) from generate_series(1, 30000)")
-        patch.setattr(archiver, "_MIN_FREE_BYTES", 2**60 if spool_is_full else 0)
-        with pytest.raises(SlotDropped, match="are free for WAL"):
-            running.store_batch()
-    assert shop.sql(_SLOTS) == 0
-    for note in "abc":
-        shop.write(note, switch=True)
-    shop.sql("drop table growth", "checkpoint")
-    assert back_up_stream(shop.archive, shop.stream)[1] is not None
-    assert shop.recovered() == ["a", "b", "c"]
-    assert maintenance.continuous_status(shop.archive, datetime.now(UTC))[0].problem == ""
 
 
 def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> None:

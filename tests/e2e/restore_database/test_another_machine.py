@@ -36,6 +36,7 @@ def test_points_are_not_trusted_without_a_pinned_key(site: Site, small_database:
     assert "restore the key" in result.err
 
 
+@pytest.mark.hours
 def test_public_key_is_enough_to_list_verify_and_restore(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:

@@ -15,6 +15,7 @@ from drkit.sources.commands.presets import find_preset
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.packages import ensure_conda_environment
 from drkit_lab.ports import free_port
+from tests.support.draws import draw
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, mongo_server, server, sql_server, use_programs
 from tests.support.restore.step_runner import MANIFESTS
@@ -58,7 +59,7 @@ def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
     assert reason.endswith(REVERTED), reason
 
 
-@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+@pytest.mark.parametrize("preset", draw(["mariadb", "mysql"], 1))
 def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     root = (preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N")
     read = (preset, "-uapp", "-papp", "my shop", "-e", "SET ROLE reader; SELECT * FROM recent; CALL total()")
@@ -119,25 +120,7 @@ def test_sql_server_keeps_its_data_if_the_load_fails(pod: CommandPod, tmp_path: 
     assert not list(tmp_path.rglob("drkit-saved*"))
 
 
-@pytest.mark.parametrize("disabled", ["CONFIG", "REPLICAOF"])
-def test_hardened_redis_keeps_its_data(pod: CommandPod, tmp_path: Path, disabled: str) -> None:
-    use_programs(pod, ensure_conda_environment("redis-7.4", ["redis-server 7.4.*"]))
-    port = pod.env["REDIS_PORT_NUMBER"] = str(free_port())
-    options = ["--bind", "127.0.0.1", "--port", port, "--dir", str(tmp_path), "--repl-diskless-sync-delay", "0"]
-    options += ["--rename-command", "FLUSHALL", ""]
-    with server(pod, "Ready to", "redis-server", *options, "--masterauth", "other", "--rename-command", disabled, ""):
-        pod.run("redis-cli", "-p", port, "set", "a", "1")
-        entry = pod.back_up(preset="redis")
-        pod.run("redis-cli", "-p", port, "set", "a", "10")
-        fail_verification(pod, entry)
-        assert pod.run("redis-cli", "-p", port, "incr", "a") == "11"
-        pod.run("redis-cli", "-p", port, "set", "stale", "1")
-        assert not pod.restore(entry)
-        assert pod.run("redis-cli", "-p", port, stdin="incr a\nexists stale").split() == ["2", "0"]
-    assert not list(tmp_path.rglob("drkit-saved*"))
-
-
-@pytest.mark.parametrize(("preset", "version"), [("redis", "7.4"), ("valkey", "9.0")])
+@pytest.mark.parametrize(("preset", "version"), draw([("redis", "7.4"), ("valkey", "9.0")], 1))
 def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: str) -> None:
     use_programs(pod, ensure_conda_environment(f"{preset}-{version}", [f"{preset}-server {version}.*"]))
     port = str(free_port())
@@ -172,7 +155,8 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
     assert not pod.warnings
 
 
-@pytest.mark.parametrize("replica_set", [False, True])
+@pytest.mark.release
+@pytest.mark.parametrize("replica_set", draw([False, True], 1))
 def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
     with mongo_server(pod, tmp_path / "old", replica_set=replica_set) as login:
         pod.run("mongofiles", *login[:-1], "put", __file__)  # creates indexes

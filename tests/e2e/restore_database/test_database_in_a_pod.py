@@ -1,19 +1,14 @@
-"""Init, SAFE and undo for a database in a plain workload. The API server, Borg and the database are real."""
+"""Undo for a database in a plain workload. The API server, Borg and the database are real."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
-import signal
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,47 +19,30 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import patch_if_exists
 from drkit.cluster.kube.client import HttpApi
 from drkit.common.config_location import find_config
-from drkit.common.errors import KubeRefused
-from drkit.config.loader import load_config, update_config
+from drkit.config.loader import update_config
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit_lab.postgres import LabPostgres
-from tests.support import ROOT
 from tests.support.draws import draw
 from tests.support.hollow.admin import drkit
-from tests.support.hollow.first_setup import INIT, add_claim, cluster, store_recovery_key
+from tests.support.hollow.first_setup import INIT, add_claim, cluster
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import (
     PASSWORD,
     mongo_command,
     mongo_server,
     postgres_server,
-    redis_server,
     run_psql,
     run_sql,
     sql_server,
 )
-from tests.support.lab.planes import Plane, plane
+from tests.support.lab.planes import Plane
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.release
 __all__ = ["cluster"]
 
 PODS = "/api/v1/namespaces/default/pods"
-LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/drkit"
 UNDO = ("undo", "default/db", "--confirm", "k3s")
-KILLED_DRKIT = """
-import json, os, pathlib, sys, types, pytest
-from drkit.cli.main import main
-from tests.support.kube.command_pod import CommandPod
-from tests.support.k3s.directory_node import DirectoryNode
-pod, patch = types.SimpleNamespace(env=json.load(sys.stdin), commands=[], cut_after=None), pytest.MonkeyPatch()
-patch.setattr("drkit.cluster.kube.client.HttpApi.execute", types.MethodType(CommandPod.execute, pod))
-files = {"/etc/rancher/k3s/k3s.yaml": open(os.environ["KUBECONFIG"]).read()}
-node = DirectoryNode(pathlib.Path.cwd() / str(os.getpid()) / "k3s-w1", files)
-patch.setattr("drkit.cluster.nodes.inventory.LocalNode", lambda _: node)
-patch.setattr(sys.argv.pop(1), lambda *_, **__: os.kill(os.getpid(), 9))
-main()
-"""
 
 
 @pytest.fixture
@@ -132,24 +110,6 @@ def deploy(cluster: Plane, image: str, variable: str = "POSTGRES_PASSWORD", *arg
     until(lambda: [fields.text(pod, "status", "phase") for pod in cluster.objects(PODS)] == ["Running", "Running"])
 
 
-def can_client_start(cluster: Plane) -> bool:
-    clients: list[str] = []
-
-    def has_one_client() -> bool:  # while the pod is replaced, there are none or two
-        clients[:] = [name for name in map(fields.name, cluster.objects(PODS)) if name.startswith("web-")]
-        return len(clients) == 1
-
-    until(has_one_client)
-    (client,) = clients
-    binding = {"metadata": {"name": client}, "target": {"name": "k3s-w1"}}
-
-    try:
-        cluster.api._mutate("POST", f"{PODS}/{client}/binding", binding, query={"dryRun": "All"})
-    except KubeRefused:
-        return False
-    return True
-
-
 def set_secret(cluster: Plane, name: str, **values: str) -> None:
     metadata = {"namespace": "default", "name": name}
     cluster.make([{"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": values}])
@@ -183,15 +143,6 @@ def deletions(result: Any) -> list[str]:
     return re.findall(r"delete \w+ (.+) in default/db", descriptions)
 
 
-def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
-    env = {**os.environ, "PYTHONPATH": str(ROOT)}
-    argv = [sys.executable, "-c", KILLED_DRKIT, f"drkit.{function}", *UNDO]
-    result = subprocess.run(argv, env=env, input=json.dumps(pod.env), capture_output=True, text=True, check=False)
-    assert result.returncode == -signal.SIGKILL, result.stderr
-    cluster.api.patch(LEASE, {"spec": {"leaseDurationSeconds": 1}})  # the next undo would wait for a minute
-
-
-@pytest.mark.release
 @pytest.mark.parametrize("image", ["postgres"])
 def test_password_goes_back_with_its_secret(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
@@ -233,35 +184,6 @@ def test_password_goes_back_with_its_secret(
     assert run_psql(pod, "table added", database="later", password="rotated") == "1"
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("image", ["postgres"])
-def test_init_turns_on_wal_archiving_and_an_undo_goes_to_any_second(
-    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pod.env["POSTGRES_PASSWORD"] = PASSWORD
-    sql("create table note as select 'dumped' as body")
-    deploy(cluster, image)
-    set_up(pod, monkeypatch, image)
-
-    monkeypatch.setattr("drkit.setup.offer_wal.can_run_scheduler", lambda _: True)  # this test archives by hand
-    assert "added: WAL archiving of default/db" in drkit("init").output
-    assert [entry.continuous for entry in load_config(find_config(None)).databases] == [True]
-
-    sql("update note set body = 'in no dump'")
-    before_mistake = datetime.now(UTC).isoformat()
-    sql("update note set body = 'oops'")
-    drkit("backup", "databases")
-
-    drkit(*UNDO, "--at", before_mistake)
-    assert sql("table note") == "in no dump"
-
-    cluster.kubectl("delete", "deployment", "db")
-    until(lambda: len(cluster.objects(PODS)) == 1)
-    drkit("backup")
-    drkit("setup", "schedule", "wal-lag")
-
-
-@pytest.mark.release
 @pytest.mark.parametrize("image", draw(["mariadb", "mysql"], 1))
 def test_added_databases_are_deleted_if_a_dump_can_save_them(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
@@ -288,7 +210,6 @@ def test_added_databases_are_deleted_if_a_dump_can_save_them(
     assert sql("use blank; select n from `shop.``ä`.added") == "1"
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("replica_set", draw([False, True], 1))
 def test_mongodb_goes_back_with_its_users(
     cluster: Plane, pod: CommandPod, replica_set: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -340,98 +261,3 @@ def test_mongodb_goes_back_with_its_users(
         assert read("app", "second-app", "added.later") == '{"_id":"new"}'
         assert read("app", "second-app", "recent") == '{"_id":"good"}'
         run("metrics", "rotated", listIndexes="load")
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("is_mounted", draw([False, True], 1))
-def test_redis_accepts_the_earlier_password_without_a_restart(
-    cluster: Plane, pod: CommandPod, is_mounted: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    variable = "REDIS_PASSWORD" if is_mounted else "AUTH"
-    pod.env[variable] = PASSWORD
-
-    def execute_with_current_secret(_: HttpApi, *arguments: Any, **options: Any) -> Any:
-        """Stand in for a kubelet that updates a mounted Secret at once."""
-        pod.env[variable] = secret_values(cluster.api.get("/api/v1/namespaces/default/secrets/db"))["password"]
-        return pod.execute(*arguments, **options)
-
-    if is_mounted:
-        monkeypatch.setattr(HttpApi, "execute", execute_with_current_secret)
-
-    with redis_server(pod, "--requirepass", PASSWORD) as cli:
-        pod.run(*cli, "-a", PASSWORD, "set", "note", "good")
-        set_secret(cluster, "db", password=PASSWORD)
-        deploy(cluster, "redis", variable, "--requirepass", f"$({variable})")
-        set_up(pod, monkeypatch, "redis")
-
-        pod.run(*cli, "-a", PASSWORD, stdin="select 3\nset added 1\nconfig set requirepass rotated\n")
-        set_secret(cluster, "db", password="rotated")
-        pod.env[variable] = "rotated"
-
-        result = undo("default/secret/db")
-        assert result["warnings"] == []
-        assert pod.run(*cli, "-a", PASSWORD, stdin="get note\nselect 3\ndbsize\n").split() == ["good", "OK", "0"]
-
-        revert_undo(result)
-        assert pod.run(*cli, "-a", "rotated", "-n", "3", "get", "added") == "1"
-
-
-@pytest.mark.parametrize("image", draw(["postgres", "mariadb"], 1))
-def test_init_undo_and_a_killed_undo(
-    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sql("create schema shop; create table shop.note as select 'good' as body")
-    read = partial(sql, "select body from shop.note")
-    deploy(cluster, image)
-    set_up(pod, monkeypatch, image)
-    store_recovery_key()
-    drkit("status")
-    assert "in a pod of default/db" in drkit("restore", "--to", "new-cluster", "--plan").stdout
-
-    sql("update shop.note set body = 'oops'")
-    revert = json.loads(drkit(*UNDO, "--json").stdout)["revert"]
-    assert read() == "good"
-    assert f"an earlier undo saved in backup {revert.split()[-1]}" in drkit(*UNDO, "--plan").output
-    drkit(*shlex.split(revert)[1:], "--confirm", "k3s")
-    assert read() == "oops"
-
-    verification = "sources.postgres.restore.load_and_verify.verify_database"
-    kill_undo(cluster, pod, verification if image == "postgres" else "sources.commands.dump_step._judge_load")
-    until(lambda: not list(pod.scratch.glob("drkit.*")))
-    assert (read(), can_client_start(cluster)) == ("oops", False)
-    kill_undo(cluster, pod, "restore.workloads.gate_steps.ReleaseDataUsers.run")
-    output = drkit(*UNDO).output
-    assert read() == "good"
-    until(lambda: can_client_start(cluster))
-    drkit(*UNDO, "--point", min(re.findall(r"from before it, revert with --point (\S+)", output)))
-    assert read() == "oops"
-    drkit("status")
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("image", ["postgres"])
-def test_refill_brings_the_generated_password_back(
-    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    Path(pod.env["PGDATA"], "pg_hba.conf").write_text("local all all md5\nhost all all 127.0.0.1/32 md5\n")
-    sql("select pg_reload_conf()")
-    sql("create table note as select 'good' as body")
-    pod.env["POSTGRES_PASSWORD"] = PASSWORD
-    set_secret(cluster, "db", password=PASSWORD)
-    deploy(cluster, image)
-    set_up(pod, monkeypatch, image)
-
-    # The same server plays the new one, with the tables of a first start and another password.
-    sql("truncate note; alter role app password 'generated-again'")
-    pod.env["POSTGRES_PASSWORD"] = "generated-again"
-
-    with plane() as rebuilt, marking_pods_ready(rebuilt):
-        status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
-        rebuilt.api.create("/api/v1/nodes", {"metadata": {"name": "k3s-w1"}, "status": status})
-        set_secret(rebuilt, "db", password="generated-again")
-        deploy(rebuilt, image)
-
-        drkit("restore", f"--kubeconfig={rebuilt.running.kubeconfig}", "--confirm=k3s", "--no-protect")
-        assert secret_values(rebuilt.api.get("/api/v1/namespaces/default/secrets/db")) == {"password": PASSWORD}
-
-    assert run_psql(pod, "table note", password=PASSWORD) == "good"

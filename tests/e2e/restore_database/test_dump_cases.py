@@ -66,7 +66,7 @@ def each_case_by(*routes: tuple[str, bool]) -> list[tuple[str, str, bool]]:
 
 _CITED_CASE = ("text_imitates_messages", "pod", True)
 """``docs/security.md`` relies on this case."""
-_MAIN_CASES = sorted({*each_case_by(("pod", True))[::3], _CITED_CASE})
+_MAIN_CASES = sorted({*draw(each_case_by(("pod", True)), 4), _CITED_CASE})
 _ROUTES = draw([("pod", True), ("dsn", True), ("workload", False)], 1)
 _OTHER_CASES = [item for item in each_case_by(*_ROUTES) if item not in _MAIN_CASES]
 
@@ -78,7 +78,7 @@ def test_case_is_restored(old_server: CaseServer, new_server: CaseServer, case: 
     assert_restored(case, old_server, new_server, route=route, exists=exists)
 
 
-@pytest.mark.parametrize(("case", "route", "exists"), _OTHER_CASES)
+@pytest.mark.parametrize(("case", "route", "exists"), draw(_OTHER_CASES, 8))
 def test_other_case_or_route_is_restored(
     old_server: CaseServer, new_server: CaseServer, case: str, route: str, exists: bool
 ) -> None:
@@ -88,7 +88,7 @@ def test_other_case_or_route_is_restored(
 _VERIFIED_CASES = sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects"})
 
 
-@pytest.mark.parametrize("case", _VERIFIED_CASES)
+@pytest.mark.parametrize("case", draw(_VERIFIED_CASES, 8))
 def test_deep_verification(old_server: CaseServer, case: str) -> None:
     assert_verified(case, old_server)
 

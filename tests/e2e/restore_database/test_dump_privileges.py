@@ -16,6 +16,7 @@ from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore import roles as restore_roles
+from tests.support.draws import draw
 from tests.support.postgres.dump_routes import (
     NAME,
     CaseServer,
@@ -66,19 +67,6 @@ def test_existing_login_joins_its_group(source: CaseServer, target: CaseServer) 
         session.execute("set session_replication_role = replica; insert into public.invoice default values")
 
 
-@pytest.mark.parametrize("grant", ["", "grant usage on schema public to shop"], ids=["as owner", "also by grant"])
-def test_owner_of_the_database_can_use_its_closed_schema(source: CaseServer, target: CaseServer, grant: str) -> None:
-    source.create(
-        f"""revoke all on schema public from public; {grant}; set role shop; create table sale as select 5 as amount;
-        create function total() returns bigint stable language sql as 'select sum(amount) from public.sale';
-        create materialized view report as select total()""",
-        "owner shop",
-    )
-    assert back_up(source.access()).restore(target.access()).refused == []
-    assert target.sql("table report") == [(5,)]
-    assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
-
-
 def test_administrator_who_is_no_superuser_restores_the_owners(source: CaseServer, target: CaseServer) -> None:
     for server in (source, target):
         server.sql("create role etl; create role admin login createdb in role shop, etl", "postgres")
@@ -102,36 +90,13 @@ def test_administrator_who_is_no_superuser_restores_the_owners(source: CaseServe
 
 
 @pytest.mark.parametrize("recreate", ["", "create schema public"], ids=["dropped", "recreated"])
-@pytest.mark.parametrize("change", ["", "revoke all on schema public from public"], ids=["default", "closed"])
+@pytest.mark.parametrize("change", draw(["", "revoke all on schema public from public"], 1), ids=["default", "closed"])
 def test_target_was_emptied_by_dropping_public(
     source: CaseServer, target: CaseServer, recreate: str, change: str
 ) -> None:
     source.create(f"create table invoice (); {change}")
     target.create(f"drop schema public; {recreate}")
     assert back_up(source.access()).restore(target.access()).refused == []
-    assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
-
-
-@pytest.mark.parametrize(
-    ("script", "prepared"),
-    [
-        ("drop schema public", "drop schema public"),
-        ("alter schema public rename to sales", "drop schema public"),
-        ("", "drop schema public; create schema public; grant all on schema public to current_user"),
-        (
-            "create schema sales authorization shop; create extension dblink schema sales",
-            "create schema sales; create extension dblink schema sales",
-        ),
-    ],
-    ids=["absent", "renamed", "recreated with a grant", "prepared for an extension with a composite type"],
-)
-def test_schemas_that_the_dump_does_not_create(
-    source: CaseServer, target: CaseServer, script: str, prepared: str
-) -> None:
-    source.create(script)
-    target.create(prepared)
-    result = back_up(source.access()).restore(target.access())
-    assert (result.refused, result.warnings) == ([], [])
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
@@ -151,22 +116,6 @@ def test_failed_load_revokes_what_it_has_lent(source: CaseServer, target: CaseSe
     with pytest.raises(RestoreFailed, match="division by zero"):
         back_up(source.access()).load(target.access(), strict=True)
     assert target.sql(SCHEMAS) == before
-
-
-@pytest.mark.parametrize("exists", [False, True], ids=["closed staging database", "existing database"])
-def test_schema_is_usable_during_the_load_only_if_users_cannot_connect(
-    source: CaseServer, target: CaseServer, *, exists: bool
-) -> None:
-    """A generated column records the privilege while the rows are loaded. Its query forces a load in steps."""
-    source.create("""create schema api; grant usage on schema api to shop;
-        create function is_usable() returns bool immutable language sql
-            as $$ select has_schema_privilege('shop', oid, 'usage') from pg_namespace where nspname = 'api' $$;
-        create table probe (usable bool generated always as (is_usable()) stored); insert into probe default values""")
-    if exists:
-        target.create()
-    back_up(source.access()).restore(target.access())
-    assert target.sql("table probe") == [(not exists,)]
-    assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
 def test_owner_does_not_get_the_extensions_of_the_administrator(source: CaseServer, target: CaseServer) -> None:

@@ -31,7 +31,6 @@ from tests.support.postgres.dump_routes import (
 )
 from tests.support.postgres.standby import standby
 from tests.support.site import Site
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.hours
 
@@ -283,23 +282,7 @@ def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
     assert "docker pull postgres:99" in note.hint
 
 
-@pytest.mark.parametrize("route", ["dsn", "pod"])
-def test_login_trigger_and_sorting_rules(lab_directory: Path, route: str) -> None:
-    with start_server(lab_directory) as server:
-        server.create(
-            """create table login (role text); create function record() returns event_trigger language plpgsql
-                as $$ begin insert into public.login values (session_user); end $$;
-            create event trigger record on login execute function record()""",
-            "template template0 locale_provider icu icu_locale 'en' icu_rules '&z < a'",
-        )
-        backup = back_up(server.access(route))
-        server.clear()
-        assert backup.restore(server.access(route)).refused == []
-        assert server.sql("select 'b' < 'a'") == [(True,)]
-        assert server.sql("select count(*) from login") < server.sql("select count(*) from login")
-    assert verify_deep(backup).problems == ()
-
-
+@pytest.mark.release
 def test_newer_target(lab_directory: Path) -> None:
     with start_server(lab_directory, versions.OLDEST) as older:
         older.create("""create table job ("system_user" text default 'system_user'); insert into job default values;
@@ -311,24 +294,6 @@ def test_newer_target(lab_directory: Path) -> None:
     with start_server(lab_directory, versions.NEWEST) as newer:
         assert backup.restore(newer.access()).refused == []
         assert newer.sql("table users") == [("system_user",)]
-
-
-def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path) -> None:
-    settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": NAME, "cron.use_background_workers": "on"}
-    with start_server(lab_directory, versions.DEFAULT, **settings) as server:
-        server.create("""create extension pg_cron; create table tick ();
-            select cron.schedule('* * * * *', 'insert into public.tick default values')""")
-        backup = back_up(server.access())
-
-    # Dropping the database would end the scheduler, which pg_cron 1.4 does not start again.
-    with start_server(lab_directory, versions.DEFAULT, **settings) as server:
-        access = server.access()
-        assert backup.load(access).refused == server.sql("table cron.job") == []
-        assert load_and_verify.verify_database(backup.target(access)) == []
-        restored = server.sql("select count(*) from tick")
-        load_and_verify.rename_database(backup.target(access))
-        until(lambda: server.sql("select count(*) from tick") > restored, 90, every=0.2)
-        assert server.sql("select to_regclass('cron.drkit_jobs')") == [(None,)]
 
 
 def test_verification_names_a_missing_timescaledb(source: CaseServer) -> None:

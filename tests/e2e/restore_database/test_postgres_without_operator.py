@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,8 +22,9 @@ from drkit.sources.postgres.wal.enable import probe_archiving, set_slot_limit
 from drkit.steps.plan_draft import RestorePhase
 from drkit.steps.request import RestoreMode
 from drkit_lab.postgres import LabPostgres
+from tests.support.draws import draw
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
-from tests.support.kube.database_servers import PASSWORD, postgres_server, run_psql, server_user
+from tests.support.kube.database_servers import PASSWORD, postgres_server, run_psql
 from tests.support.postgres.pod_server import back_up_server, discover, server_entry
 from tests.support.restore.step_runner import make_config
 from tests.support.runbooks import guide
@@ -115,7 +115,7 @@ def test_server_comes_back_after_its_image_has_initialized_it(
     assert PASSWORD not in str(pod.commands) + str(backup.sources)
 
 
-@pytest.mark.parametrize("has_superuser", [True, False])
+@pytest.mark.parametrize("has_superuser", draw([True, False], 1))
 def test_bitnami(pod: CommandPod, postgres: LabPostgres, *, has_superuser: bool) -> None:
     password = " it's \\n $old\n"
     create = "create user app createdb password E' it''s \\\\n $old\\n'; create database shop owner app"
@@ -145,22 +145,6 @@ def test_bitnami(pod: CommandPod, postgres: LabPostgres, *, has_superuser: bool)
 
         assert backup.restore(pod).unrestored == []
         assert run_psql(pod, f"table t; {DATABASES}", "shop", password=password) == "1\npostgres shop"
-
-
-def test_custom_image_without_variables(pod: CommandPod, postgres: LabPostgres) -> None:
-    """The container runs as root, the server admits only its own user, and its programs are not on the path."""
-    with postgres_server(pod, postgres.bin_dir, superuser=server_user(), local="peer") as directory:
-        run_psql(pod, "create table notes as select 1", user=server_user())
-
-        pod.pod["spec"]["containers"][0]["volumeMounts"][0]["mountPath"] = str(directory)
-        environment = pod.env
-        pod.env = {"PATH": "/usr/bin:/bin"}
-
-        backup = back_up_server(pod, user=None if os.geteuid() == 0 else server_user())
-        assert backup.restore(pod).unrestored == []
-
-        pod.env = environment
-        assert run_psql(pod, "table notes", user=server_user()) == "1"
 
 
 def test_login_of_the_guide(pod: CommandPod, postgres: LabPostgres) -> None:

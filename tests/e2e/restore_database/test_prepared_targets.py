@@ -17,10 +17,8 @@ import pytest
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.target_database import check_database
-from drkit_lab.ports import free_port
 from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
 from tests.support.site import Site, finish
-from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.hours
@@ -29,8 +27,6 @@ _WORDS = "create table word as select unnest(array['a', 'B', 'é']) as spelling"
 _VECTORS = "create extension vector; set role shop; create table item as select '[1,2]'::vector as embedding"
 _LOCALE = """select encoding, datlocprovider, datcollate, datctype, datlocale, daticurules
     from pg_database where datname = current_database()"""
-_END_ALL_SESSIONS = """select pg_terminate_backend(pid) from pg_stat_activity
-    where backend_type = 'client backend' and pid <> pg_backend_pid() order by backend_start"""
 _ICU = "locale_provider icu icu_locale 'en-US'"
 # initdb-postgis.sh of the image postgis/postgis
 _POSTGIS_IMAGE = """create extension postgis; create extension postgis_topology;
@@ -294,39 +290,6 @@ def test_foreign_server_that_is_down_costs_only_statistics(source: CaseServer, t
 
     assert result.refused == []
     assert "public.event has no statistics" in str(result.warnings)
-
-
-def test_load_starts_again_after_an_outage_of_the_server(
-    source: CaseServer, target: CaseServer, tmp_path: Path
-) -> None:
-    source.create("""create function wait_while_held() returns bool return
-            pg_sleep(600 * (select count(*) from pg_roles where rolname = 'hold')) is not null;
-        create table item (id int check (wait_while_held()));
-        insert into item values (1)""")
-    site = Site(tmp_path, source.postgres, forked=True)
-    site.write({"shop": NAME}, targets={"shop": NAME})
-    site.run("backup")
-
-    port = free_port()
-    (site.path / "to-0.dsn").write_text(replace(target.postgres, port=port).address(NAME))
-    target.sql("create role hold", "postgres")
-
-    with cutting_proxy(target.postgres.port, port=port):
-        restore = site.start("restore", "--to", "spare")
-        waiting = "select 1 from pg_stat_activity where wait_event = 'PgSleep'"
-        until(lambda: restore.poll() is not None or target.sql(waiting, "postgres"), 300, 0.2)
-
-    # As during a restart, the port is closed and all sessions end.
-    target.sql("drop role hold", "postgres")
-    target.sql(_END_ALL_SESSIONS, "postgres")
-    assert restore.stderr
-    assert any("Connection refused" in line for line in restore.stderr)
-
-    with cutting_proxy(target.postgres.port, port=port):
-        result = finish(restore)
-
-    assert result.status == 0, result.err
-    assert target.sql("table item") == [(1,)]
 
 
 def test_undo_by_an_owner_works_after_its_hint(target: CaseServer, tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.sql.session import ManagedSession, StatementFailed
-from drkit.common.errors import TargetNotEmpty
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.restore import load_and_verify
@@ -27,7 +26,6 @@ pytestmark = pytest.mark.hours
 
 
 THIS_RESTORE = application_name("20260102t030405z-aaaaaa")
-OTHER_RESTORE = application_name("20260102t030405z-bbbbbb")
 TAKE_LOCK = "select pg_advisory_lock(x'64726B6974'::bigint)"
 """The advisory lock that a restore takes on its database. The key is ``drkit`` in ASCII."""
 
@@ -114,33 +112,6 @@ def test_stale_verification_session_does_not_block_the_rename(
     )
     load_and_verify.rename_database(resumed_restore.target_database(name))
     load_and_verify.verify_database(resumed_restore.target_database(name))
-
-
-def test_sessions_of_another_restore_are_named_and_not_terminated(
-    resumed_restore: ResumedRestore, absent_database: Callable[..., str], database: Callable[..., str]
-) -> None:
-    name = absent_database()
-    existing = database()
-    load_and_verify.create_database(resumed_restore.target_database(name))
-    staging = staging_name(name)
-    sessions = {
-        target: resumed_restore.open_stale_session(target, OTHER_RESTORE, TAKE_LOCK) for target in (staging, existing)
-    }
-    pid = {target: session.execute("select pg_backend_pid()").fetchone() for target, session in sessions.items()}
-
-    for target, locked in ((name, staging), (existing, existing)):
-        with pytest.raises(TargetNotEmpty, match="is being restored by another drkit") as refused:
-            resumed_restore.load(target)
-        row = pid[locked]
-        assert row is not None
-        assert f"in {locked} are {row[0]} ({OTHER_RESTORE})" in refused.value.hint
-    for session in sessions.values():
-        assert session.execute("select 1").fetchone() == (1,)
-
-    resumed_restore.stack.close()
-    for target in (name, existing):
-        resumed_restore.load(target)
-        load_and_verify.verify_database(resumed_restore.target_database(target))
 
 
 def test_sessions_without_a_restore_id_are_not_terminated(

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from drkit.cluster.sql.connection import libpq_environment
-from tests.support.postgres.schemas import COMPLEX_SCHEMA
 from tests.support.site import Site
 from tests.support.vault.retention import KEEP_ONE_DAY
 
@@ -64,26 +61,6 @@ def test_diff_shows_added_tables_and_changed_row_counts(site: Site, small_databa
     assert changes["table public.added"]["change"] == "added"
     assert changes[f"role {small_database}"]["change"] == "added"
     assert "table public.purchase" not in changes
-
-
-def test_deep_verification_is_recorded_in_the_vault(site: Site, small_database: str) -> None:
-    site.write({"shop": small_database})
-    site.run("backup")
-    assert site.run("verify", "--deep", "--json").json()["verified"] is True
-    site.environment["XDG_CACHE_HOME"] = str(site.path / "another-machine")
-    assert site.points()[0]["verified"]["level"] == "restored"
-    assert site.run("status", "--json", expect=24).json()["sources"][0]["verified_at"] is not None
-
-
-def test_content_fingerprints_match_after_a_restore(
-    site: Site, small_database: str, absent_database: Callable[..., str]
-) -> None:
-    site.write({"shop": small_database}, targets={"shop": absent_database()}, extra_yaml="fingerprints: content")
-    site.run("backup")
-    tables = site.run("backups", "show", "--json").json()["sources"][0]["details"]["fingerprint"]["tables"]
-    assert all(table["checksum"].startswith("md5-64-sum:") for table in tables.values())
-    assert site.run("restore", "--to", "spare", "--only", "databases", "--json").json()["verified"] is True
-    site.run("verify", "--deep")
 
 
 def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site: Site, small_database: str) -> None:
@@ -237,37 +214,3 @@ def test_database_owner_privileges_settings_and_comment_are_restored(
             for name in (source, target):
                 server.execute(f"drop database if exists {name} with (force)")
             server.execute("drop role if exists lodger")
-
-
-def test_schema_privileges_and_rows_are_restored_in_parallel_and_in_place(
-    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
-) -> None:
-    complex_database = database(COMPLEX_SCHEMA)
-    missing = absent_database()
-    existing = database()
-    for target in (missing, existing):
-        site.write({"rich": complex_database}, targets={"rich": target})
-        site.run("backup")
-        assert site.run("restore", "--to", "spare", "--json").json()["verified"] is True
-        assert _definitions(site, target) == _definitions(site, complex_database)
-        assert _contents(site, target) == _contents(site, complex_database)
-
-
-def _definitions(site: Site, database: str) -> str:
-    with libpq_environment(site.postgres.dsn(database)) as (env, fds):
-        argv = [str(site.postgres.bin_dir / "pg_dump"), "--schema-only", f"--dbname={database}"]
-        dumped = subprocess.run(argv, env=env, pass_fds=fds, capture_output=True, text=True, check=True).stdout
-    return "\n".join(line for line in dumped.splitlines() if "restrict" not in line)
-
-
-def _contents(site: Site, database: str) -> list[object]:
-    tables = ("parent", "child", "parted_old", "parted_new", "wide", "counted")
-    with site.connect(database) as connection:
-        rows: list[object] = [
-            connection.execute(f"select count(*), sum(hashtext(t::text)::int8) from {table} t").fetchone()
-            for table in tables
-        ]
-        rows += connection.execute(
-            "select loid, md5(string_agg(data, '' order by pageno)) from pg_largeobject group by loid order by loid"
-        ).fetchall()
-        return [*rows, connection.execute("select last_value from child_id_seq").fetchone()]

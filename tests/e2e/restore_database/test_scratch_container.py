@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import signal
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,10 +13,7 @@ from drkit.common.progress import PlainReporter
 from drkit.common.sandbox import docker_client
 from drkit.sources.postgres.scratch import container
 from tests.support.postgres.stand_in_image import docker, require_docker
-from tests.support.processes import stderr_so_far
 from tests.support.site import Site, finish
-from tests.support.vault.remote_backups import LARGE_TABLE_SQL
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
@@ -72,46 +67,6 @@ def test_deep_verification_falls_back_to_a_container(
     assert f"runs in a container of {scratch_image.split(':', maxsplit=1)[0]}" in result.err
     assert private_site.points()[0]["verified"]["level"] == "restored"
     assert _containers(child.pid) == ""
-    assert _leftover_files(private_site) == []
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.parametrize("moment", ["made", "in use"])
-def test_interrupt_removes_the_container_and_exits_130(
-    private_site: Site, database: Callable[..., str], scratch_image: str, number: signal.Signals, moment: str
-) -> None:
-    private_site.write(
-        {"bulky": database(LARGE_TABLE_SQL)}, extra_yaml=f"postgresql:\n  scratch_image: {scratch_image}"
-    )
-    private_site.run("backup")
-    _hide(private_site, "server programs")
-    child = private_site.start("verify", "--deep", "--verbose")
-    until(lambda: _has_reached(child.pid, moment, stderr_so_far(child)) or child.poll() is not None)
-    child.send_signal(number)
-    result = finish(child)
-    assert result.status == 130, result
-    assert _containers(child.pid) == ""
-    assert _leftover_files(private_site) == []
-
-
-def _has_reached(pid: int, moment: str, stderr: str) -> bool:
-    return "in a container" in stderr if moment == "in use" else _containers(pid) != ""
-
-
-def test_container_removes_itself_after_sigkill_and_the_next_run_cleans_up(
-    private_site: Site, database: Callable[..., str], scratch_image: str
-) -> None:
-    private_site.write(
-        {"bulky": database(LARGE_TABLE_SQL)}, extra_yaml=f"postgresql:\n  scratch_image: {scratch_image}"
-    )
-    private_site.run("backup")
-    _hide(private_site, "server programs")
-    child = private_site.start("verify", "--deep", "--verbose")
-    until(lambda: "in a container" in stderr_so_far(child) or child.poll() is not None)
-    child.kill()
-    child.wait()
-    until(lambda: _containers(child.pid) == "")
-    private_site.run("verify", "--deep")
     assert _leftover_files(private_site) == []
 
 

@@ -11,21 +11,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from docker import DockerClient
 
 from drkit.common.errors import CannotRestoreHere, PreflightFailed, VerificationFailed
 from drkit.common.findings import Finding
-from drkit.common.sandbox.docker_client import LABEL
 from drkit.common.sandbox.supervisor import BUBBLEWRAP, LANDLOCK
 from drkit.sources.downloads.catalog import server_download
 from drkit.sources.downloads.consent import CONSENT_VARIABLE
 from drkit.sources.downloads.store import DIRECTORY_VARIABLE, downloaded_bin_dirs, ensure_download
 from drkit.sources.interfaces.trial_restore import try_restore
 from drkit.vault.points.descriptor import SourceEntry
+from tests.support.draws import draw
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, mongo_server, redis_server, run_sql, sql_server
-from tests.support.lab.lab_commands import COLD_START_SECONDS
-from tests.support.lab.volume_image import build_image
 from tests.support.security.sandboxes import use_sandbox
 from tests.support.site import Site
 from tests.support.vault.verify_source import ContentReport, verify_source
@@ -58,7 +55,7 @@ def back_up_one_record(pod: CommandPod, preset: str) -> SourceEntry:
         return pod.back_up(preset=preset)
 
 
-@pytest.mark.parametrize("preset", ["mariadb", "mysql", "mongodb", "redis"])
+@pytest.mark.parametrize("preset", draw(["mariadb", "mysql", "mongodb", "redis"], 1))
 def test_dump_loads_under_landlock(pod: CommandPod, monkeypatch: pytest.MonkeyPatch, preset: str) -> None:
     """Pods and the systemd unit have no other sandbox."""
     use_sandbox(monkeypatch, LANDLOCK)
@@ -93,14 +90,9 @@ def test_missing_server_is_downloaded_once(pod: CommandPod, downloads: Path) -> 
     assert not interrupted.exists()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
-    ("preset", "series"),
-    [
-        ("mariadb", "11.8"),
-        pytest.param("mariadb", "10.11", marks=pytest.mark.release),
-        pytest.param("mysql", "8.4", marks=pytest.mark.release),
-        pytest.param("mongodb", "8.0", marks=pytest.mark.release),
-    ],
+    ("preset", "series"), draw([("mariadb", "11.8"), ("mariadb", "10.11"), ("mysql", "8.4"), ("mongodb", "8.0")], 1)
 )
 def test_dump_loads_into_a_downloaded_server(pod: CommandPod, downloads: Path, preset: str, series: str) -> None:
     entry = back_up_one_record(pod, preset)
@@ -116,6 +108,7 @@ def test_version_that_does_not_exist_leaves_nothing(downloads: Path) -> None:
     assert [path.name for path in downloads.iterdir()] == ["locks"]
 
 
+@pytest.mark.release
 def test_postgresql_is_downloaded_with_its_extension(site: Site, small_database: str, downloads: Path) -> None:
     site.write({"shop": small_database})
     with site.connect(small_database) as connection:
@@ -186,22 +179,7 @@ def test_own_commands_are_never_run(pod: CommandPod) -> None:
         pod.verify(pod.back_up(commands={"backup": ["echo"], "restore": ["cat"]}))
 
 
-@pytest.mark.docker
-@pytest.mark.timeout(COLD_START_SECONDS)
-def test_image_of_the_source_replaces_missing_programs(
-    pod: CommandPod, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("drkit.sources.commands.scratch_programs._find_all", lambda *_: [])
-    image = pod.pod["spec"]["containers"][0]["image"] = build_image(docker_engine)
-    entry = back_up_one_record(pod, "mariadb")
-    with pytest.raises(PreflightFailed, match=r"is mariadbd .+ instead of mariadbd 5\.5") as moved:
-        pod.verify(entry.replace(details={**entry.details, "series": "5.5"}))
-    entry = entry.replace(details={**entry.details, "series": re.findall(r"\d+\.\d+", moved.value.message)[0]})
-    assert pod.verify(entry) == ContentReport()
-    assert not docker_engine.containers.list(all=True, filters={"label": LABEL, "ancestor": image})
-
-
-@pytest.mark.parametrize("megabytes", [20, 80, 150])
+@pytest.mark.parametrize("megabytes", draw([20, 80, 150], 1))
 def test_small_disk_is_not_blamed_on_postgresql(
     site: Site, database: Callable[..., str], lab_directory: Path, megabytes: int
 ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import _import_archive
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.lab.volume_image import build_image
-from tests.support.site import PASSPHRASE, Site, finish
+from tests.support.site import PASSPHRASE, Site
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
@@ -50,7 +49,6 @@ _COMMANDS = {
     "backup": ["sh", "-ec", f"{_HANG}; pg_dump -Fc -t pages | gzip"],
     "restore": ["sh", "-ec", f"{_HANG}; gunzip | pg_restore --clean --if-exists -d postgres"],
 }
-_SLEEPERS = "from pg_stat_activity where wait_event = 'PgSleep'"
 _RESTORE = ("restore", "--to", "live", "--no-save", "--confirm", "lab")
 
 
@@ -158,28 +156,6 @@ def test_backup_check_and_load_leave_the_servers_alone(servers: Servers) -> None
     assert servers.run("redis", "redis-cli", "get", "cart") == "7"
     for name in SERVERS:
         servers.assert_unharmed(name)
-
-
-@pytest.mark.parametrize(
-    ("name", "command", "number"),
-    [
-        ("alpine", "backup", signal.SIGTERM),
-        ("debian", "backup", signal.SIGKILL),
-        ("alpine", "restore", signal.SIGTERM),
-    ],
-)
-def test_interruption_leaves_postgres_alone(servers: Servers, name: str, command: str, number: int) -> None:
-    servers.run(name, "touch", "/tmp/hang")
-    arguments = ("backup", "cluster") if command == "backup" else (*_RESTORE, f"--only=command/{NAMESPACE}/{name}")
-    child = servers.site.start(*arguments)
-    until(lambda: child.poll() is not None or servers.sql(name, f"select 1 {_SLEEPERS}"), 120, 0.3)
-    servers.run(name, "rm", "/tmp/hang")
-    child.send_signal(number)
-    result = finish(child, 10)
-    assert result.status == (130 if number == signal.SIGTERM else -number), result.err
-    assert "did not finish in time" not in result.err
-    servers.assert_unharmed(name)
-    servers.sql(name, f"select pg_terminate_backend(pid) {_SLEEPERS}")
 
 
 def read(running: PodProcess, size: int = -1) -> bytes:

@@ -27,7 +27,7 @@ from tests.support.postgres.dump_routes import CaseServer, back_up, verify_deep
 from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours]
+pytestmark = [pytest.mark.docker, pytest.mark.release]
 
 _DOCKERFILE = b"""\
 ARG BASE

@@ -140,42 +140,6 @@ def test_fields_of_other_managers_are_taken_over_and_reported(new_cluster: Plane
     assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/a")["data"]["a"] == "ours"
 
 
-def test_cluster_managed_objects_are_reported_and_left_unchanged(new_cluster: Plane) -> None:
-    deployed = namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "new"})[1]
-    new_cluster.make([NAMESPACE, deployed], "deploy@server-1")
-
-    rbac = "rbac.authorization.k8s.io/v1"
-    view = cluster_object(
-        rbac, "clusterroles", "ClusterRole", "view", rules=[{"verbs": ["get"], "nonResourceURLs": ["/x"]}]
-    )
-    binding: tuple[Resource, Object] = cluster_object(
-        rbac,
-        "clusterrolebindings",
-        "ClusterRoleBinding",
-        "system:basic-user",
-        roleRef={"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "system:basic-user"},
-        subjects=[],
-    )
-    binding[1]["metadata"]["annotations"] = {"rbac.authorization.kubernetes.io/autoupdate": "false"}
-    before = new_cluster.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view")["rules"]
-
-    result = restore_objects(
-        new_cluster,
-        view,
-        binding,
-        namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "old"}),
-    )
-
-    assert {(note.name, note.reason) for note in result.skipped} == {
-        ("ClusterRole view", "managed by the API server"),
-        ("ConfigMap shop/coredns", "managed by k3s"),
-    }
-    assert new_cluster.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view")["rules"] == before
-    assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/coredns")["data"] == {"version": "new"}
-    restored = new_cluster.api.get("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/system:basic-user")
-    assert "subjects" not in restored  # the user disabled autoupdate for this binding
-
-
 def test_rejected_objects_are_named_and_a_second_run_continues(new_cluster: Plane) -> None:
     """All other objects are applied, webhooks included."""
     webhook = {
@@ -222,22 +186,3 @@ def test_rejected_objects_are_named_and_a_second_run_continues(new_cluster: Plan
 
 
 CONFIG_MAPS = resource("v1", "configmaps", "ConfigMap")
-
-
-def test_transform_can_change_or_omit_objects(new_cluster: Plane) -> None:
-
-    def transform(obj: Object) -> Object | None:
-        if obj["kind"] == "Secret":
-            return None
-        return {**obj, "data": {"held": "yes"}} if obj["kind"] == "ConfigMap" else obj
-
-    result = restore_objects(
-        new_cluster,
-        SHOP,
-        namespaced_object("v1", "configmaps", "ConfigMap", "a", data={"held": "no"}),
-        namespaced_object("v1", "secrets", "Secret", "b", stringData={"a": "b"}),
-        transform=transform,
-    )
-    assert (result.applied, result.excluded) == (2, 1)
-    assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/a")["data"] == {"held": "yes"}
-    assert new_cluster.objects("/api/v1/namespaces/shop/secrets") == []

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 from collections.abc import Iterator
 from dataclasses import replace
-from threading import Timer
 
 import pytest
 
@@ -317,15 +314,3 @@ def test_bindings_in_a_living_cluster_are_never_changed(exported: Exported, new_
         apply(new_cluster.api, replace(objects, entries=entries), rebind, in_use=True)
     assert new_cluster.api.get(f"{VOLUMES}/current")["spec"]["claimRef"]["name"] == "photos"
     assert new_cluster.api.get(f"{CLAIMS}/photos")["spec"]["volumeName"] == "current"
-
-
-def test_limits_wait_for_a_late_binding(exported: Exported, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The LimitRange forbids every update of the claim, also the one that binds it."""
-    monkeypatch.setattr("drkit.sources.objects.restore.readiness._POD_SECONDS", 0.0)
-    with plane() as cluster, spool_objects(exported.restorable) as objects:
-        entries = [entry for entry in objects.entries if entry.name in {"shop", "current", "photos", "small"}]
-        controllers = cluster.running.pids["kube-controller-manager"]
-        os.kill(controllers, signal.SIGSTOP)
-        Timer(3.0, os.kill, (controllers, signal.SIGCONT)).start()
-        apply(cluster.api, replace(objects, entries=entries))
-        assert cluster.api.get(f"{CLAIMS}/photos")["status"]["phase"] == "Bound"

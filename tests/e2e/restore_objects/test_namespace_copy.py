@@ -32,6 +32,7 @@ def run_helm(cluster: Plane, home: Path, *arguments: str) -> None:
     subprocess.run([helm, *arguments], env=env, check=True, timeout=120)
 
 
+@pytest.mark.hours
 def test_uninstalling_in_the_copy_leaves_the_original_intact(tmp_path: Path) -> None:
     chart = tmp_path / "chart"
     (chart / "templates").mkdir(parents=True)

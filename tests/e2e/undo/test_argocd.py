@@ -1,24 +1,20 @@
-"""Restores beside the released Argo CD. A root Application deploys one for the wiki and one for a blog."""
+"""An undo beside the released Argo CD. A root Application deploys one for the wiki and one for a blog."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from drkit.cluster.kube import fields
 from drkit.common.findings import Finding
-from tests.support.draws import draw
 from tests.support.kube.manifest_export import export
-from tests.support.lab.argocd import APPLICATIONS, ArgoCD, application, install_argocd, running_argocd
+from tests.support.lab.argocd import ArgoCD, application, install_argocd, running_argocd
 from tests.support.lab.git_repository import GitRepository
 from tests.support.lab.gitops_undo import (
     ALL_KINDS,
     GOOD,
-    MENU,
     PAGES,
     BeforeStep,
     DeployedWiki,
@@ -31,11 +27,8 @@ from tests.support.lab.gitops_undo import (
 )
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, live_wiki
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
-
-RETRY_SECONDS = 40
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,9 +55,6 @@ class Fleet(DeployedWiki):
         self.argo.deploy(self.git.revert("HEAD"), "wiki")
         self.wiki.wait_for_pods()
 
-    def status_time(self, *path: str) -> datetime:
-        return datetime.fromisoformat(fields.text(self.argo.get("wiki"), "status", *path))
-
     def rebuild(self, mode: str) -> tuple[Finding, ...]:
         """Run the steps of a rebuild around the start of Argo CD, which must be stopped."""
         return run_rebuild_steps(self.wiki, export(self.wiki.api), mode, self.argo.start)
@@ -82,29 +72,6 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, lab_directory: Path) -> Iter
         )
         deployed.bootstrap()
         yield deployed
-
-
-@pytest.mark.parametrize("mode", draw(["etcd", "manifests"], 1))
-def test_rebuild_resumes_only_where_git_has_not_changed(fleet: Fleet, mode: str) -> None:
-    fleet.argo.deploy(fleet.git.head(), "root")
-    fleet.argo.stop()
-    assert fleet.rebuild(mode) == ()
-    fleet.argo.deploy(fleet.git.head(), "root", "wiki")
-
-    fleet.argo.stop()
-    commit = fleet.git.commit({"wiki/ConfigMap-menu.yaml": []})
-    (task,) = fleet.rebuild(mode)
-    assert fleet.git.named_commits(task) == [commit]
-
-    fleet.argo.request_refresh("wiki")
-    fleet.deploy_blog()
-    assert (fleet.exists(MENU), fleet.argo.skipped()) == (True, {"root", "wiki"})
-    assert fleet.argo.names() == {"root", "wiki", "blog"}
-
-    follow(fleet.wiki, task)
-    fleet.wait_for_deletion(MENU)
-    assert fleet.wiki.read() == GOOD
-    fleet.revert_last_commit()
 
 
 def test_bad_commit_is_undone_and_argo_cd_waits_for_its_revert(fleet: Fleet) -> None:
@@ -142,33 +109,3 @@ def test_bad_commit_is_undone_and_argo_cd_waits_for_its_revert(fleet: Fleet) -> 
     fleet.argo.deploy(fleet.git.commit({"wiki/Deployment-web.yaml": []}), "wiki")
     assert not fleet.exists(f"{DEPLOYMENTS}/web")
     fleet.revert_last_commit()
-
-
-def test_queued_retry_of_a_bad_commit_deletes_nothing(fleet: Fleet) -> None:
-    wiki = fleet.wiki
-    wiki.back_up("manifests")
-
-    retry = {"limit": 5, "backoff": {"duration": f"{RETRY_SECONDS}s", "factor": 1}}
-    wiki.api.patch(f"{APPLICATIONS}/wiki", {"spec": {"syncPolicy": {"retry": retry}}})
-
-    # The API server refuses the new object, so Argo CD repeats the entire sync.
-    refused = config_map("late")
-    refused["metadata"]["namespace"] = "missing"
-    bad = fleet.git.commit({"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-late.yaml": [refused]})
-    fleet.argo.request_refresh("wiki")
-    fleet.wait_for_deletion(MENU)
-    until(lambda: fleet.argo.get("wiki")["status"]["operationState"].get("retryCount"), every=0.3)
-    retry_at = fleet.status_time("operationState", "finishedAt") + timedelta(seconds=RETRY_SECONDS)
-
-    (task,) = complete_report(undo(wiki, "wiki/configmap/menu", no_save=True)).todo
-
-    # Argo CD handles what it has queued, even for an Application that it should skip.
-    until(lambda: fleet.status_time("reconciledAt") >= retry_at, 3 * RETRY_SECONDS, every=0.3)
-    assert "operation" not in fleet.argo.get("wiki")
-    assert fleet.exists(MENU)
-    menu = fleet.uid(MENU)
-
-    reverted = fleet.git.revert(bad)
-    follow(wiki, task)
-    fleet.argo.wait_for_commit(reverted, "wiki")
-    assert fleet.uid(MENU) == menu

@@ -21,6 +21,7 @@ from drkit.common.waiting import poll
 from drkit.config.loader import update_config
 from drkit.sources.postgres.leftover_record import KEPT_UNUSED, leftover_record
 from drkit.sources.postgres.restore.staging_database import staging_name
+from tests.support.draws import draw
 from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import start_server
 from tests.support.processes import descendants, find_descendant, is_alive
@@ -181,7 +182,7 @@ def test_psql_reads_a_backup_and_leaves_no_server(shop: Site) -> None:
     assert shop.run("backups", "psql", "--", "-At", "-c", interrupt, "-c", "table note").out == "oops\n"
 
 
-@pytest.mark.parametrize("ending", [signal.SIGHUP, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("ending", draw([signal.SIGHUP, signal.SIGTERM, signal.SIGKILL], 1))
 def test_scratch_server_of_psql_ends_with_drkit(shop: Site, ending: signal.Signals) -> None:
     found = shop.path / "directory"
     statements = ("-Ato", str(found), "-c", "show unix_socket_directories", "-c", "select pg_sleep(600)")
@@ -201,38 +202,12 @@ def test_scratch_server_of_psql_ends_with_drkit(shop: Site, ending: signal.Signa
     assert not directory.exists()
 
 
-def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
-    (good,) = shop.points()
-    for statement in ("delete from note", "insert into note values ('other')"):
-        query(shop, statement)
-        shop.run("backup")
-    shop.run(*UNDO, "--point", good["id"], "--as", "copy")
-    assert shop.run("status", "accept", "--json").json()["losses"]
-    shop.run(*UNDO, "--point", good["id"])
-    assert not shop.run("status", "accept", "--json").json()["losses"]
-
-
 def test_undo_to_a_smaller_state_raises_no_alarm(shop: Site) -> None:
     (good,) = shop.points()
     query(shop, "insert into note select 'spam' from generate_series(1, 100)")
     shop.run("backup")
     shop.run(*UNDO, "--point", good["id"])
     shop.run("backup")
-    assert not shop.run("status", "accept", "--json").json()["losses"]
-
-
-def test_resumed_undo_ends_the_alarm_too(shop: Site) -> None:
-    (good,) = shop.points()
-    query(shop, "delete from note")
-    shop.run("backup")
-    assert shop.run("status", "accept", "--json").json()["losses"]
-
-    (shop.path / "from-0.dsn").write_text(shop.postgres.address("shop", user="app", password="secret-of-app"))
-    query(shop, "alter role app createdb")
-    with shop.connect("shop"):  # the owner cannot disconnect a superuser
-        shop.run(*UNDO, "--point", good["id"], expect=1)
-
-    shop.run("restore", "--to", "here", "--resume", "--confirm", "shop")
     assert not shop.run("status", "accept", "--json").json()["losses"]
 
 

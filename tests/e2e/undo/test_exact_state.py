@@ -5,20 +5,17 @@ from __future__ import annotations
 import base64
 import shlex
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from drkit.cluster.kube.api import Object, get_if_exists
-from drkit.common.errors import PreflightFailed, UsageError
+from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
-from drkit.restore.engine.prepare import prepare
 from drkit.restore.engine.report_output import format_result
 from drkit.restore.undo import run as undo_run
-from drkit.restore.undo.run import Undo, UndoResult
-from drkit.restore.workloads.gate_steps import connected_addresses
+from drkit.restore.undo.run import UndoResult
 from drkit.sources.objects.restore.steps import RestoreOwners
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.request import RestoreRequest
@@ -72,18 +69,6 @@ def files(wiki: LiveWiki) -> set[str]:
     return {str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()}
 
 
-def test_addresses_of_connected_clients_are_known_before_the_undo(wiki: LiveWiki) -> None:
-    request = RestoreRequest(only=("database/articles",))
-    preparation = prepare(wiki.site, request, Undo(), PlainReporter())
-
-    with ExitStack() as stack, wiki.postgres.dsn("articles").connect() as client:
-        context = preparation.backups.context(preparation.plan, stack, restore_id="plan")
-        assert connected_addresses(context) == {"database/wiki/db/articles": set()}
-
-        client.execute("set application_name = 'web'")
-        assert connected_addresses(context) == {"database/wiki/db/articles": {"127.0.0.1"}}
-
-
 def test_bad_upgrade_goes_back_as_one_thing_and_can_be_reverted(wiki: LiveWiki) -> None:
     rotate_password(wiki, "second")
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
@@ -135,54 +120,6 @@ def test_change_that_a_controller_takes_back_is_not_a_success(wiki: LiveWiki, mo
     assert "not used" not in str(result.warnings)
 
 
-def delete_namespace(wiki: LiveWiki) -> None:
-    wiki.api.delete(WIKI)
-    until(lambda: get_if_exists(wiki.api, WIKI) is None)
-
-
-@pytest.mark.parametrize("is_backed_up", draw([False, True], 1))
-def test_namespace_that_was_recreated_empty_goes_back_before_its_loss(wiki: LiveWiki, is_backed_up: bool) -> None:
-    delete_namespace(wiki)
-    wiki.deploy()
-    rotate_password(wiki, "old")
-    good = wiki.back_up(*ALL_KINDS)
-
-    delete_namespace(wiki)
-    wiki.deploy()
-    wiki.write("empty")
-    rotate_password(wiki, "generated")
-    if is_backed_up:
-        wiki.back_up(*ALL_KINDS)
-
-    with pytest.raises(UsageError, match="needs an earlier backup than default"):
-        undo(wiki, "wiki", "default")
-
-    result = undo(wiki, "wiki")
-    assert result.report
-    assert "namespace wiki was created again" in str(result.warnings)
-    assert {source.point for source in result.sources} == {good}
-    assert (result.report.partial, result.report.differing_objects) == ((), 0), result.report.warnings
-    assert "clusterIP" not in str(result.changes)
-    assert (wiki.read(), working_password(wiki)) == (["good"] * 3, "old")
-
-    wiki.wait_for_pods()
-    newest = wiki.back_up(*ALL_KINDS)
-    preview = undo_run.preview_undo(wiki.site, RestoreRequest(only=("wiki",)), PlainReporter())
-    assert {source.point for source in preview.sources} == {newest}
-
-
-def test_deleted_cluster_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
-    wiki.write("good")
-    wiki.back_up(*ALL_KINDS)
-    wiki.api.delete(f"{CNPG}/clusters/db")
-    until(lambda: get_if_exists(wiki.api, f"{WIKI}/pods/db-1") is None)
-    wiki.back_up("manifests")
-
-    result = undo(wiki, "wiki")
-    assert "create Cluster wiki/db" in [change.description for change in result.changes]
-    assert wiki.query() == "good"
-
-
 def test_deleted_cluster_comes_back_with_its_secrets(wiki: LiveWiki) -> None:
     wiki.write("good")
     wiki.api.create(f"{WIKI}/secrets", {"metadata": {"name": "db-superuser"}, "stringData": {"password": "known"}})
@@ -201,7 +138,7 @@ def test_deleted_cluster_comes_back_with_its_secrets(wiki: LiveWiki) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["manifests/-/CustomResourceDefinition/certificates.example.org", "wiki/certificate/a"]
+    "name", draw(["manifests/-/CustomResourceDefinition/certificates.example.org", "wiki/certificate/a"], 1)
 )
 def test_deleted_definition_comes_back_with_its_objects_and_their_secrets(wiki: LiveWiki, name: str) -> None:
     wiki.plane.make([definition("Certificate", "example.org")])

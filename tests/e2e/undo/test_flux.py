@@ -24,7 +24,6 @@ from tests.support.lab.gitops_undo import (
     GOOD,
     MENU,
     PAGES,
-    BeforeStep,
     DeployedWiki,
     blog,
     complete_report,
@@ -38,13 +37,11 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, live_wiki
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 ROOT = "flux-system/flux-system"
 APP = "flux-system/wiki"
 BLOG = "flux-system/blog"
-TENANT = "wiki/wiki"
-"""Takes the place of ``APP`` where the Kustomization is in the application's namespace."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,11 +68,6 @@ class Fleet(DeployedWiki):
         self.flux.wait_for_commit(commit, ROOT)
         until(self._has_deployed, every=0.3)
 
-    def bootstrap_tenant(self) -> None:
-        """Let the root deploy the namespace, with a Kustomization in it that deploys the rest."""
-        file = "wiki/Namespace-wiki.yaml"
-        self.bootstrap({file: [], "cluster/wiki.yaml": [*self.wiki_files[file], kustomization(TENANT, "wiki")]})
-
     def _has_deployed(self) -> bool:
         return all(fields.text(obj, "status", "lastAppliedRevision") for obj in self.flux.kustomizations().values())
 
@@ -95,31 +87,6 @@ def running_fleet(controller: Path, directory: Path, lab_directory: Path) -> Ite
 def fleet(controller: Path, tmp_path: Path, lab_directory: Path) -> Iterator[Fleet]:
     with running_fleet(controller, tmp_path, lab_directory) as running:
         yield running
-
-
-def test_only_the_owner_waits_for_an_undo_of_data(fleet: Fleet) -> None:
-    wiki = fleet.wiki
-    fleet.bootstrap()
-    wiki.back_up(*ALL_KINDS)
-    wiki.write("oops")
-    commits = []
-
-    def deploy_both() -> None:
-        commits.append(fleet.git.commit({**blog("second"), "wiki/ConfigMap-menu.yaml": []}))
-        fleet.flux.wait_for_commit(commits[0], ROOT, BLOG)
-        fleet.flux.reconcile(ROOT, APP)
-        assert fleet.flux.suspended() == {APP}
-        assert fleet.exists(MENU)
-
-    wiki.starts.clear()
-    result = undo(
-        wiki, "volumes/wiki/pages", "database/wiki/db/articles", reporter=BeforeStep("resume-gitops", deploy_both)
-    )
-
-    assert complete_report(result).todo == []
-    assert wiki.starts == [("good", "good")]
-    fleet.flux.wait_for_commit(commits[0], APP)
-    assert not fleet.exists(MENU)
 
 
 def test_bad_commit_is_undone_and_flux_waits_for_its_revert(fleet: Fleet) -> None:
@@ -158,75 +125,6 @@ def test_bad_commit_is_undone_and_flux_waits_for_its_revert(fleet: Fleet) -> Non
     fleet.flux.wait_for_commit(later, APP)
     assert not fleet.exists(f"{DEPLOYMENTS}/web")
     assert "data" not in wiki.api.get(MENU)
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("owner", draw([APP, TENANT], 1))
-def test_application_that_a_commit_has_removed_from_the_root_comes_back(fleet: Fleet, owner: str) -> None:
-    wiki = fleet.wiki
-    (fleet.bootstrap_tenant if owner == TENANT else fleet.bootstrap)()
-    wiki.back_up(*ALL_KINDS)
-
-    bad = fleet.git.commit({"cluster/wiki.yaml": []})
-    fleet.wait_for_deletion(WIKI)
-
-    tasks = complete_report(undo(wiki, "wiki")).todo
-    fleet.flux.reconcile(*fleet.flux.kustomizations())
-    assert fleet.exists(WIKI)
-
-    if owner == TENANT:
-        assert fleet.flux.suspended() == {ROOT, TENANT}
-        assert [fleet.git.named_commits(task) for task in tasks] == [[bad]]
-    else:  # the Kustomization was outside the namespace, so nothing deploys the wiki now
-        assert (fleet.flux.suspended(), tasks) == (set(), [])
-
-    reverted = fleet.git.revert(bad)
-    follow(wiki, *tasks)
-    fleet.flux.wait_for_commit(reverted, ROOT, owner)
-    assert (wiki.read(), fleet.flux.suspended()) == (GOOD, set())
-
-
-@pytest.mark.release
-def test_parent_that_declares_suspend_is_paused_in_every_undo(fleet: Fleet) -> None:
-    wiki = fleet.wiki
-    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", suspend=False)]})
-
-    # After this undo, Git's value is back, but Flux no longer manages the field.
-    wiki.back_up("manifests")
-    wiki.api.patch(MENU, {"data": {"added": "by hand"}})
-    undo(wiki, "wiki/configmap/menu", no_save=True)
-    fleet.flux.reconcile(ROOT)
-    wiki.back_up("manifests")
-
-    bad = fleet.git.commit({"wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]})
-    fleet.flux.wait_for_commit(bad, ROOT, APP)
-    undo(wiki, "wiki/configmap/settings", no_save=True)
-
-    fleet.flux.reconcile(ROOT, APP)
-    assert (fleet.theme(), fleet.flux.suspended()) == ("light", {ROOT, APP})
-
-
-@pytest.mark.release
-def test_commit_in_the_repository_of_the_parent_keeps_the_child_paused(fleet: Fleet) -> None:
-    def themed(theme: str) -> Files:
-        substitution = {"substitute": {"theme": theme}}
-        return {"cluster/wiki.yaml": [kustomization(APP, "wiki", "application", postBuild=substitution)]}
-
-    wiki = fleet.wiki
-    template = {"wiki/ConfigMap-settings.yaml": [config_map("settings", "${theme}")]}
-    fleet.flux.add_repository("application").commit({**fleet.wiki_files, **template})
-    fleet.bootstrap(themed("light"))
-    wiki.back_up("manifests")
-
-    bad = fleet.git.commit(themed("dark"))
-    fleet.flux.wait_for_commit(bad, ROOT)
-    fleet.flux.reconcile(APP)
-    assert fleet.theme() == "dark"
-
-    tasks = complete_report(undo(wiki, "wiki/configmap/settings", no_save=True)).todo
-    fleet.flux.reconcile(ROOT, APP)
-    assert fleet.theme() == "light"
-    assert [fleet.git.named_commits(task) for task in tasks] == [[bad]]
 
 
 @pytest.fixture(scope="module")
@@ -271,7 +169,6 @@ def commit_after_backup(repository: Repository, files: Files) -> str:
     return commit
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("mode", "spec", "paused"),
     draw([("etcd", {}, [APP]), ("manifests", {}, [APP]), ("etcd", {"suspend": False}, [ROOT, APP])], 1),

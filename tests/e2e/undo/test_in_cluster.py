@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shlex
-import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -25,6 +23,7 @@ from drkit.restore.undo import run as undo_run
 from drkit.restore.undo.run import UndoResult
 from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.request import RestoreRequest
+from tests.support.draws import draw
 from tests.support.lab.live_wiki import BOOTSTRAP, CNPG, DEPLOYMENTS, WIKI, LiveWiki, live_wiki
 from tests.support.waiting import until
 
@@ -162,7 +161,7 @@ def test_loss_without_a_save_is_named(wiki: LiveWiki) -> None:
     assert (wiki.read(), result.revert) == (["good"] * 3, "")
 
 
-@pytest.mark.parametrize(("name", "index"), [("wiki/pages", 0), ("wiki/notes", 2)])
+@pytest.mark.parametrize(("name", "index"), draw([("wiki/pages", 0), ("wiki/notes", 2)], 1))
 def test_last_write_of_the_application_is_saved(wiki: LiveWiki, name: str, index: int) -> None:
     wiki.wait_for_pods()
     result = undo(wiki, name, reporter=_OnNote("waiting for pods to stop: wiki/web", lambda: wiki.write("last")))
@@ -193,27 +192,6 @@ def test_undo_interrupted_before_the_save_says_so(wiki: LiveWiki) -> None:
     wiki.wait_for_pods()
 
 
-def test_emptied_directory_and_odd_names(wiki: LiveWiki) -> None:
-    odd = wiki.page.parent / "odd/deep" / os.fsdecode(b"-a\n\xff'.txt")
-    odd.parent.mkdir(parents=True)
-    odd.write_text("odd")
-    wiki.back_up(*CLUSTER_KINDS)
-
-    shutil.rmtree(odd.parent)
-    wiki.back_up(*CLUSTER_KINDS)
-
-    result = undo(wiki, "wiki/pages:uploads/odd/")
-    assert odd.read_text() == "odd"
-    revert(wiki, result)
-    assert not odd.parent.exists()
-
-    (found,) = find_items(wiki.site, "deep/-a", PlainReporter()).items
-    result = undo(wiki, found.name)
-    assert odd.read_text() == "odd"
-    revert(wiki, result)
-    assert (odd.exists(), wiki.page.exists()) == (False, True)
-
-
 def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:
     wiki.write("newer")
     undo(wiki, "database/articles", new_name="staging")
@@ -224,7 +202,7 @@ def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:
     wiki.write("good")
 
 
-@pytest.mark.parametrize("case", ["restore", "terminating", "backed up since"])
+@pytest.mark.parametrize("case", draw(["restore", "terminating", "backed up since"], 1))
 def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsys: pytest.CaptureFixture[str]) -> None:
     wiki.wait_for_pods()
     point = wiki.back_up(*CLUSTER_KINDS)

@@ -181,6 +181,7 @@ def test_oversized_file_is_rejected(tmp_path: Path) -> None:
 _CHAIN = "a0: &a0 [x]\n" + "".join(f"a{level}: &a{level} [*a{level - 1}]\n" for level in range(1, 1000))
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     ("text", "position", "expected_message"),
     [
@@ -194,7 +195,6 @@ _CHAIN = "a0: &a0 [x]\n" + "".join(f"a{level}: &a{level} [*a{level - 1}]\n" for 
     ],
     ids=["lists", "mappings", "lines", "dashes", "one-list", "one-value-a-line", "aliases-in-a-row"],
 )
-@pytest.mark.slow
 def test_hostile_file_is_rejected_quickly(tmp_path: Path, text: str, position: str, expected_message: str) -> None:
     started = time.thread_time()
     message = _load_error(tmp_path, text)

@@ -15,7 +15,7 @@ from drkit.cluster.node_runtime.release_signature import signed_text
 from drkit.common.errors import SourceFailed
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 @pytest.mark.parametrize("program", ["gpgv", "gpg", "sqv"])
 def test_only_the_signed_release_is_accepted(program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with urllib.request.urlopen(f"{apt_mirror()}dists/{SUITE}/InRelease") as response:  # noqa: S310 - apt's own

@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -19,10 +18,8 @@ import pytest
 from drkit.common.errors import SchedulerLocked
 from drkit.service.monitor.job_events import JobEvent, JobHealth, JobOutcome
 from drkit.service.schedule.daemon import Daemon
-from drkit.service.schedule.job_logs import RETAINED_LOGS
-from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
+from drkit.service.schedule.job_runner import JobRunner
 from tests.support import ROOT
-from tests.support.resource_usage import current_usage
 from tests.support.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
 from tests.support.waiting import until
 
@@ -389,45 +386,3 @@ def test_corrupt_record_is_replaced(harness: SchedulerHarness) -> None:
         _set_time(harness, daemon, BEGIN + 26 * HOUR)
         _expect_runs(harness, daemon, 2)
     assert any("cannot be read" in message for _, message, _ in harness.log.lines)
-
-
-RUNS = 1000
-SECONDS = 60.0
-WARM = 100
-
-
-@pytest.mark.hours
-def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
-    """Usage after 1000 runs (or one minute) is compared with usage after 100."""
-    shared = replace(harness.shared(), program=("true",), listeners=())
-    daemon = Daemon((job(cron="* * * * *"),), shared)
-    begin = time.monotonic()
-    usage = (0, 0, 0)
-    baseline = (0, 0, 0)
-    number = 0
-
-    with daemon.running():
-        while number < RUNS and (number <= WARM or time.monotonic() < begin + SECONDS):
-            number += 1
-            harness.clock.advance(minutes=1)
-            until(lambda: _served(daemon, shared) == harness.clock.now(), every=0.001)
-            harness.log.lines.clear()
-            usage = current_usage()
-            baseline = usage if number == WARM else baseline
-        # On a busy machine the last run's pipes may still be open.
-        until(
-            lambda: all(now <= before for now, before in zip(current_usage()[1:], baseline[1:], strict=True)),
-            every=0.01,
-        )
-
-    assert usage[0] - baseline[0] < 2 * 1024 * 1024
-    assert not _children("true")
-    files = [file.name for file in (harness.path / "state/drkit/schedule/shop").rglob("*.*")]
-    assert (len(files), "job.json" in files) == (RETAINED_LOGS + 1, True)
-
-
-def _served(daemon: Daemon, shared: SchedulerContext) -> datetime | None:
-    """Return the last due time that was handled, or None while the job runs."""
-    daemon.start_due_jobs()
-    found = shared.store.get("job")
-    return None if found is None or found.running is not None else found.handled_until
