@@ -23,7 +23,7 @@ from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.stand_in_image import docker, require_docker
 
-pytestmark = [pytest.mark.docker, pytest.mark.slow]
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 
 @pytest.fixture

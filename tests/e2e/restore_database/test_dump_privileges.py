@@ -16,7 +16,6 @@ from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore import roles as restore_roles
-from tests.support.draws import draw
 from tests.support.postgres.dump_routes import (
     NAME,
     CaseServer,
@@ -90,7 +89,7 @@ def test_administrator_who_is_no_superuser_restores_the_owners(source: CaseServe
 
 
 @pytest.mark.parametrize("recreate", ["", "create schema public"], ids=["dropped", "recreated"])
-@pytest.mark.parametrize("change", draw(["", "revoke all on schema public from public"], 1), ids=["default", "closed"])
+@pytest.mark.parametrize("change", ["", "revoke all on schema public from public"], ids=["default", "closed"])
 def test_target_was_emptied_by_dropping_public(
     source: CaseServer, target: CaseServer, recreate: str, change: str
 ) -> None:
