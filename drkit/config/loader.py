@@ -13,7 +13,6 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from io import StringIO
-from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +108,8 @@ def _validate_any_format(path: Path, text: str) -> tuple[Config, list[Change]]:
         raise
 
 
-def _apply(text: str, changes: Iterable[Change]) -> str:
+def _apply(text: str, changes: Iterable[tuple[KeyPath, Any]]) -> str:
+    """Return the text with these values. None removes a key."""
     return edit_config(text, {key: ABSENT if value is None else value for key, value in changes})
 
 
@@ -185,7 +185,7 @@ def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
         ConfigurationError: the file is unreadable or invalid, or the changes would make it invalid.
     """
     old_text = read_config_text(file)
-    new_text = _apply(old_text, starmap(Change, changes.items()))
+    new_text = _apply(old_text, changes.items())
 
     # Parsing also makes sure that an invalid file never replaces a valid one.
     new_config = parse_config(file, new_text, resolve=lambda path: path)

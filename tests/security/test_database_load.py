@@ -15,7 +15,6 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres.load.pg_restore import StoredDump
 from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.load.temporary_role import LoadRole
-from tests.support.draws import draw
 from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, start_server, verify_deep
 from tests.support.stages import variants
@@ -136,7 +135,7 @@ def _schema(server: CaseServer) -> str:
     return re.sub(r"\\(un)?restrict .*", "", subprocess.check_output(argv, text=True))
 
 
-@pytest.mark.parametrize("attack", variants(ATTACKS, main=draw(ATTACKS, 4)))
+@pytest.mark.parametrize("attack", ATTACKS)
 def test_load_runs_expressions_without_privileges(source: CaseServer, target: CaseServer, attack: str) -> None:
     target.create(options="owner shop")
     _assert_attack_fails(source, target, attack, route="pod")
@@ -184,7 +183,7 @@ def test_check_needs_no_function_of_the_owner(source: CaseServer, target: CaseSe
     assert verify_deep(backup).refused == ()
 
 
-@pytest.mark.parametrize("action", variants(PREPARATIONS, main=draw(PREPARATIONS, 3)))
+@pytest.mark.parametrize("action", PREPARATIONS)
 def test_code_cannot_prepare_an_attack_on_later_statements(source: CaseServer, target: CaseServer, action: str) -> None:
     early = """create table a_first (id int) partition by range ((id + trap()));
         create function public.now() returns timestamptz language sql as 'select pg_catalog.now()';"""

@@ -21,11 +21,10 @@ from drkit.sources.postgres.client.database_access import DumpSource, NetworkDat
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.dsn_databases import GlobalsSource
 from drkit_lab.postgres import LabPostgres
-from tests.support.draws import draw
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.pooler import pooler
 from tests.support.site import Site
-from tests.support.stages import not_applicable, variants
+from tests.support.stages import not_applicable
 
 pytestmark = pytest.mark.slow
 
@@ -182,7 +181,7 @@ def test_trap_springs_in_an_ordinary_session(attacker: Attacker, postgres: LabPo
     assert attacker.triggered_traps()
 
 
-@pytest.mark.parametrize("attack", variants(ATTACKS, main=draw(ATTACKS, 5)))
+@pytest.mark.parametrize("attack", ATTACKS)
 def test_backup_runs_no_code_of_the_owner(attacker: Attacker, route: DatabaseRoute, attack: str) -> None:
     """The backup sees all rows and calls no function of the owner, with or without checksums."""
     access = route(attacker.create_trapped_database(TABLES + ATTACKS[attack]))

@@ -24,7 +24,6 @@ from drkit.cluster.sql.session import quote_literal
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer
 from tests.support import ROOT
-from tests.support.draws import draw
 from tests.support.processes import command_line, is_alive
 from tests.support.site import Site
 from tests.support.waiting import until
@@ -165,7 +164,7 @@ def _processes(marker: str) -> list[int]:
 
 
 @pytest.mark.parametrize("termination", ["exit", "kill -9"])
-@pytest.mark.parametrize("host", draw(["user", "pod", "root in the unit"], 1))
+@pytest.mark.parametrize("host", ["user", "pod", "root in the unit"])
 def test_nothing_outlives_drkit(host: str, termination: str, postgres: LabPostgres) -> None:
     """A daemon that detaches itself and ignores signals ends with drkit."""
     marker = f"daemon-{secrets.token_hex(8)}"

@@ -120,6 +120,21 @@ def test_key_of_the_first_day_restores_after_edits_and_rotations(
         assert "refused the login" in key_risks(site)
 
 
+@pytest.mark.hours
+def test_key_file_of_a_vault_reaches_the_blank_machine(
+    site: Site, small_database: str, new_machine: NewMachine
+) -> None:
+    site.write({"shop": small_database}, vault=", key_file: borg.key")
+    site.borg("init", "--encryption=keyfile")
+    (key_file,) = site.path.glob("other-borg/**/keys/*")
+    key_file.rename(site.path / "borg.key")
+
+    point = site.run("backup", "--json").json()["id"]
+    blank = opened(new_machine(), create_recovery_key(site))
+
+    assert [listed["id"] for listed in blank.points()] == [point]
+
+
 def test_rolled_back_or_forged_configuration_is_refused(site: Site, key: Path, new_machine: NewMachine) -> None:
     old = newest_text(site)
     update_config(site.config, {("vaults", "databases", "keep", "daily"): 14})
