@@ -39,7 +39,7 @@ _JOB_SECONDS = 900
 _PRIMARY = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--")
 
 
-@pytest.mark.hours
+@pytest.mark.release
 def test_life_in_the_cluster(world: World) -> None:
     machine = install_from_the_readme(world)
     world.in_wiki("mkdir -p uploads; echo before the disaster >uploads/last")

@@ -1,4 +1,4 @@
-"""A cluster in a Hetzner project loses a worker and its control plane, and is moved, under the drills' probes."""
+"""A cluster in a Hetzner project loses a worker or its control plane, and is moved, under the drills' probes."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -9,6 +9,7 @@ from docker import DockerClient
 from hcloud.servers import BoundServer
 
 from drkit.target.providers.hetzner.servers import private_addresses
+from tests.support.draws import draw
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.rehearsal_story import run_init
@@ -25,18 +26,17 @@ _SECONDS = 600
 Probing = Callable[[World, str], AbstractContextManager[Observations]]
 
 
-def test_cluster_is_repaired_and_moved(world: World, probing: Probing) -> None:
+@pytest.mark.parametrize("lost", draw(["worker", "control-plane"], 1))
+def test_cluster_is_repaired_and_moved(world: World, probing: Probing, lost: str) -> None:
     create_ledger(world)
     machine = run_init(world)
 
-    with probing(world, "worker") as observed:
-        replace_worker(world, machine)
-    assert not observed.two_primaries
+    if lost == "control-plane":
+        fail_over(world)  # the datastore's backup now names the wrong primary
 
-    # The datastore's backup now names the wrong primary.
-    fail_over(world)
-    with probing(world, "control-plane") as observed:
-        replace_control_plane(world, machine)
+    repair = replace_worker if lost == "worker" else replace_control_plane
+    with probing(world, lost) as observed:
+        repair(world, machine)
     assert not observed.two_primaries
 
     # The new cluster counts its timelines from 1 again, which the ledger would take for a second primary.

@@ -12,8 +12,6 @@ SECRET = "a-token-for-tests"
 TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
 
 SNAPSHOTS = "/var/lib/rancher/k3s/server/db/snapshots"
-OLD_SNAPSHOTS = ("etcd-snapshot-srv1-1700000000", "etcd-snapshot-srv1-1700000001")
-"""Snapshots created before the server's first start, which its schedule soon prunes."""
 
 
 @dataclass(frozen=True)
@@ -56,19 +54,6 @@ def pods_running(server: Node) -> set[str]:
         for item in server.get("pods")["items"]
         if any(status["ready"] for status in item["status"].get("containerStatuses", []))
     }
-
-
-def fetch_from_pod(server: Node, source: str, url: str) -> str:
-    """Request ``url`` from the pod ``source`` and return the response."""
-    return server.kubectl("exec", source, "--", "/probe", "get", url).output.strip()
-
-
-def all_services_reachable(server: Node) -> bool:
-    """Return whether every pod reaches every Service. A bare name would resolve to the pod itself."""
-    names = ("on-srv1", "on-w1", "on-w2")
-    return all(
-        fetch_from_pod(server, source, f"http://{target}.default/") == target for source in names for target in names
-    )
 
 
 def heartbeat(server: Node, name: str) -> str:
