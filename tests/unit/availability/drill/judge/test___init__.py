@@ -1,1 +1,0 @@
-"""Tests for computing a verdict from a drill record."""

@@ -1,1 +1,0 @@
-"""Drill tests that need no cluster."""

@@ -1,1 +1,0 @@
-"""Tests of ``drkit.restore.rehearsal``."""

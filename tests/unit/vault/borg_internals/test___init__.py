@@ -1,1 +1,0 @@
-"""Tests of ``drkit.vault.borg_internals``."""
