@@ -9,12 +9,14 @@ import math
 import shlex
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from itertools import takewhile
 from typing import Any, NamedTuple
 
 from cronsim import CronSim
 
 from drkit.common import formats
+from drkit.config.job_sections import ScheduleConfig
 from drkit.config.references import KeyPath
 from drkit.config.sections import CLUSTER, DATABASES, RetentionPolicy
 from drkit.config.time_formats import parse_duration, validate_cron
@@ -131,6 +133,7 @@ def _most_frequent_backup(document: Document) -> str:
     return min(schedules, key=_mean_interval, default="")
 
 
+@cache
 def _mean_interval(cron: str) -> float:
     """Return the seconds from one run to the next."""
     start = datetime(2027, 1, 1, tzinfo=UTC) - timedelta(minutes=1)
@@ -151,7 +154,7 @@ def _job_schedules(document: Document) -> Iterator[Change]:
             yield Change(("schedule", job), settings["cron"])
 
     longest = max(limits, key=parse_duration, default=0)
-    if parse_duration(longest) > parse_duration(schedule.get("limit", "12h")):
+    if parse_duration(longest) > parse_duration(schedule.get("limit", ScheduleConfig().limit)):
         yield Change(("schedule", "limit"), longest)
 
 

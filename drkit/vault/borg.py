@@ -586,19 +586,12 @@ class BorgVault:
 
     def replace_key_slot(self, text: str, *, expected: str) -> str:
         """Replace the key if it is the ``expected`` one, and return the key afterwards."""
-        request = {"url": self.repository.location, "text": text, "expected": expected}
-        (answer,) = self._ask_guard(guard.KEY_SLOTS, [request])
-
-        slot = self._parse_slot(answer)
-        if isinstance(slot, errors.DrkitError):
-            raise slot
-        return slot.text
+        answer = self._ask_guard_about_own(guard.KEY_SLOTS, {"text": text, "expected": expected})
+        return str(answer["text"])
 
     def add_manifest(self) -> None:
         """Give a repository without any object an unencrypted manifest, so that Borg can open it."""
-        (answer,) = self._ask_guard(guard.KEY_SLOTS, [{"url": self.repository.location, "add_manifest": True}])
-        if "error" in answer:
-            raise self.error_for(answer["status"], answer["error"])
+        self._ask_guard_about_own(guard.KEY_SLOTS, {"add_manifest": True})
 
     def _parse_slot(self, answer: Mapping[str, Any]) -> KeySlot | errors.DrkitError:
         if "error" in answer:
@@ -643,10 +636,7 @@ class BorgVault:
 
     def remove_lock(self) -> None:
         """Remove the lock, as ``borg break-lock`` does. If its holder still runs, the repository can be damaged."""
-        (answer,) = self._ask_guard(guard.LOCKS, [{"url": self.repository.location, "remove": True}])
-        if "error" in answer:
-            raise self.error_for(answer["status"], answer["error"])
-
+        self._ask_guard_about_own(guard.LOCKS, {"remove": True})
         forget_interrupted_writer(self)
 
     def describe_lock_holder(self) -> str:
@@ -716,6 +706,14 @@ class BorgVault:
                 return self._run(arguments, env, fds, deadline)
 
         return self._retry(call_once)
+
+    def _ask_guard_about_own(self, command: str, request: Mapping[str, object]) -> dict[str, Any]:
+        """Return the answer to one request about this repository, or raise its error."""
+        (answer,) = self._ask_guard(command, [{"url": self.repository.location, **request}])
+        if "error" in answer:
+            raise self.error_for(answer["status"], answer["error"])
+
+        return answer
 
     def _ask_guard(self, command: str, requests: Sequence[Mapping[str, object]]) -> list[dict[str, Any]]:
         """Run one of the guard's own commands, and return its answer to each request."""
