@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from ipaddress import ip_address
+from itertools import product
 from typing import Any
 
 from drkit.target.providers.hetzner.project import read_project
@@ -23,6 +24,7 @@ from tests.support.waiting import until
 
 NAMESPACE = "q7"
 _DATABASE_PORT = 30432
+_PROTOCOLS = ("tcp", "udp")
 _SECONDS = 180
 _WATCHED_KINDS = (
     "namespaces,nodes,persistentvolumes,persistentvolumeclaims,deployments,daemonsets,statefulsets,cronjobs,services,"
@@ -46,6 +48,7 @@ while True:
 """
 _CALLERS = {"k1": {}, "k2": {"hostNetwork": True}}
 
+# Where TCP and UDP have the port, ICMP has its checksum, which sooner or later has the same value.
 _WATCH_RULES = f"""
 table ip watch {{
   set sources {{ type ipv4_addr; flags dynamic; }}
@@ -53,7 +56,7 @@ table ip watch {{
   chain arriving {{
     type filter hook prerouting priority raw;
     add @sources {{ ip saddr }}
-    th dport {_DATABASE_PORT} add @database {{ ip saddr . meta l4proto }}
+    meta l4proto {{ tcp, udp }} th dport {_DATABASE_PORT} add @database {{ ip saddr . meta l4proto }}
   }}
 }}
 """
@@ -91,7 +94,8 @@ class OutsideCalls:
         # Allowed calls show that the watch works. A node's call to its own port would not arrive from outside.
         self._call_database()
         callers = {str(self.world.topology.subnet[1]), *(node.address for node in self.world.topology.nodes)}
-        until(lambda: self._has_all_calls_from(callers), _SECONDS, 1)
+        until(lambda: self._has_listener_heard_all(callers), _SECONDS, 1)
+        until(lambda: self._has_database_seen_all(callers), _SECONDS, 1)
 
         sources = {source for source, _, _ in set(self.heard)} | set(self._read_set("sources"))
         strangers = {source for source in sources - known if ip_address(source) in self.world.topology.subnet}
@@ -105,12 +109,14 @@ class OutsideCalls:
                 client.connect((self.world.topology.nodes[0].address, _DATABASE_PORT))
                 client.send(b"test")
 
-    def _has_all_calls_from(self, addresses: set[str]) -> bool:
-        calls = {(protocol, name) for source, protocol, name in set(self.heard) if source in addresses and name}
-        at_database = [element["concat"] for element in self._read_set("database")]
-        protocols = {protocol for source, protocol in at_database if source in addresses}
+    def _has_listener_heard_all(self, addresses: set[str]) -> bool:
+        calls = {(protocol, name) for source, protocol, name in set(self.heard) if source in addresses}
+        return calls >= set(product(_PROTOCOLS, _CALLERS))
 
-        return len(calls) == 2 * len(_CALLERS) and len(protocols) == 2
+    def _has_database_seen_all(self, addresses: set[str]) -> bool:
+        packets = [element["concat"] for element in self._read_set("database")]
+        protocols = {protocol for source, protocol in packets if source in addresses}
+        return len(protocols) == len(_PROTOCOLS)
 
     def _forget_arrivals(self) -> None:
         self.heard.clear()
