@@ -5,10 +5,10 @@ description: >-
   90 seconds.
 suite: [weekly]
 probes:
-  # Each of the two outages has this window.
-  - {kind: sql-write, window: 30s}
-  - {kind: sql-read, window: 30s}
-  - {kind: http, window: 30s}
+  # A window limits the sum of both outages.
+  - {kind: sql-write, window: 60s}
+  - {kind: sql-read, window: 60s}
+  - {kind: http, window: 60s}
 faults:
   - {fault: delete-pod, on: {pod: primary}, duration: 30s, options: {grace: 0}}
   # Targets are chosen before the first fault. By the second, this replica is the primary.

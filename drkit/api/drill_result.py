@@ -40,12 +40,14 @@ class DrillResult(Result):
         )
 
     @property
+    def downtime(self) -> timedelta:
+        """The sum of the outages of the probe that was down longest, among the same probes as ``longest_outage``."""
+        return max(_unless_ongoing(series, series.total) for series in self._limited_series())
+
+    @property
     def longest_outage(self) -> timedelta:
         """The longest of ``outages``, among the probes for which the scenario has a limit, if it has any."""
-        all_series = self._measured_series()
-        with_limit = [series for series in all_series if series.window is not None or series.goal is not None]
-
-        return max(map(_longest_outage, with_limit or all_series))
+        return max(map(_longest_outage, self._limited_series()))
 
     @property
     def outages(self) -> Mapping[str, timedelta]:
@@ -77,6 +79,10 @@ class DrillResult(Result):
 
         return 0
 
+    def _limited_series(self) -> list[ProbeSeries]:
+        all_series = self._measured_series()
+        return [series for series in all_series if series.window is not None or series.goal is not None] or all_series
+
     def _measured_series(self) -> list[ProbeSeries]:
         verdicts = _read_verdicts(self.document)
         if not all(verdict.is_valid for verdict in verdicts):
@@ -91,5 +97,9 @@ def _read_verdicts(document: Document) -> list[Verdict]:
 
 
 def _longest_outage(series: ProbeSeries) -> timedelta:
+    return _unless_ongoing(series, series.longest)
+
+
+def _unless_ongoing(series: ProbeSeries, seconds: float) -> timedelta:
     never_ended = any(outage.first_success is None for outage in series.outages)
-    return timedelta.max if never_ended else timedelta(seconds=series.longest)
+    return timedelta.max if never_ended else timedelta(seconds=seconds)

@@ -107,6 +107,7 @@ class AuditSnapshot(ClusterView):
         saved_images: the full names of the images in the newest backup.
         vault_locations: the provider or host of each vault and locked copy; ``here`` for a local directory.
         connections: the databases that are configured by a connection string.
+        with_own_data: the workloads with a database that is in no claim, and so is lost with its pod.
         unknown: the optional parts that are unavailable, each with the reason.
         limitations: messages about gaps that did not cause a rule to be skipped.
     """
@@ -132,6 +133,7 @@ class AuditSnapshot(ClusterView):
     saved_images: frozenset[str] = frozenset()
     vault_locations: tuple[str, ...] = ()
     connections: tuple[DatabaseEndpoint, ...] = ()
+    with_own_data: frozenset[Ref] = frozenset()
 
     unknown: Mapping[str, str] = field(default_factory=dict)
     limitations: tuple[str, ...] = ()

@@ -1,8 +1,8 @@
 """The baseline: the outages that a cluster has shown, and the windows that follow from them.
 
-A *window* is the longest outage that a probe may have in a drill. It is the first of these that exists:
+A *window* limits a probe's downtime in a drill, the sum of its outages. It is the first of these that exists:
 
-1. The *baseline*: the longest outage in the runs that the user chose with ``drkit drill baseline``, plus a margin.
+1. The *baseline*: the most downtime in the runs that the user chose with ``drkit drill baseline``, plus a margin.
 2. The *goal*, which is the window in the scenario's file.
 
 A ``GoalPolicy`` can put the goal first, or leave it out. All times are in seconds.
@@ -37,7 +37,7 @@ from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)
 
-# The limits of the margin, as shares of the longest outage. An outage that has doubled is therefore always beyond its
+# The limits of the margin, as shares of the most downtime. A downtime that has doubled is therefore always beyond its
 # window, unless it is so short that the minimum in seconds applies.
 _MIN_MARGIN_SHARE = 0.25
 _MAX_MARGIN_SHARE = 0.5
@@ -58,7 +58,7 @@ class GoalPolicy(Enum):
 
 
 class AcceptedOutages(Value):
-    """The longest outage of one probe in each accepted run.
+    """The downtime of one probe in each accepted run.
 
     Attributes:
         drill: the scenario with its PostgreSQL cluster, such as ``worker-down (shop/main-db)``.
@@ -76,7 +76,7 @@ class AcceptedOutages(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def window(self) -> float:
-        """The longest outage plus a margin, rounded up. The margin is the spread between the runs, within limits."""
+        """The most downtime plus a margin, rounded up. The margin is the spread between the runs, within limits."""
         longest = max(self.seconds)
         smallest_margin = _MIN_MARGIN_SHARE * longest
         largest_margin = _MAX_MARGIN_SHARE * longest
@@ -230,7 +230,7 @@ def _collect_outages(verdicts: Iterable[Verdict]) -> list[AcceptedOutages]:
 
             # A probe can have two series, over new connections and over a long-lived one. The worse one counts.
             longest_by_run = groups[_OutageGroup(verdict.name, series.probe, series.redundancy, series.goal)]
-            longest_by_run[verdict.run] = max(longest_by_run.get(verdict.run, 0.0), series.longest)
+            longest_by_run[verdict.run] = max(longest_by_run.get(verdict.run, 0.0), series.total)
 
     return [
         AcceptedOutages(

@@ -102,7 +102,7 @@ class Probe(Value):
         where: the endpoint as shown in reports.
         every: seconds between requests, regardless of responses.
         timeout: seconds until a request fails.
-        window: the longest allowed outage in seconds; None if the probe is not judged.
+        window: the allowed sum of its outages in seconds; None if the probe is not judged.
         goal: the window in the scenario's file. ``window`` may instead come from drkit.yaml or from earlier runs.
         session: whether to use one long-lived connection in addition to new ones.
     """

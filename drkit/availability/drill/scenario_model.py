@@ -315,7 +315,7 @@ class ProbeSpec(ScenarioModel):
     timeout: Annotated[PositiveSeconds, Field(le=60)] = 2.0
     """The time after which a request fails."""
     window: Seconds | None = None
-    """The goal for the longest outage, which a baseline replaces. Without it, the probe is recorded but not judged."""
+    """The goal for the sum of the outages, which a baseline replaces. Without it, the probe is only recorded."""
     session: bool = False
     """Whether to use one long-lived connection in addition to new ones."""
 

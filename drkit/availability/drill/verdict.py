@@ -2,15 +2,15 @@
 
 The *judge* (``drkit.availability.drill.judge``) reads the *record*, the file with all observations of a drill. A
 *probe* sends requests at a fixed rate, and each is *due* at its scheduled time. It opens a new connection for each, and
-may send a second *series* over one long-lived connection, its *session*. Its *window* is the longest outage that it may
-have.
+may send a second *series* over one long-lived connection, its *session*. Its *downtime* is the sum of its outages,
+and its *window* the most downtime that it may have.
 
 Durations are in seconds. Points in time are seconds since the start of the record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from pydantic import Field, computed_field
 
 from drkit.availability.drill.record import PatchSurvival
 from drkit.availability.drill.resolved_scenario import REDUNDANT, drill_name
+from drkit.availability.failover_profiles import PROFILES
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import PreciseTimestamp, Value
 
@@ -64,23 +65,28 @@ PARTS = (
     SERVICE,
 )
 
-# The setting that determines how long each part takes.
-_SETTINGS = {
-    DETECTION: "node-monitor-grace-period",
-    ENDPOINTS: "readinessProbe",
-    BALANCER: "the health check's interval and retries",
-    PROMOTION: "the operator's placement and --leader-lease-duration",
-    RESCHEDULING: "replicas and tolerationSeconds",
-    RECONNECTION: "the timeouts of the client, or of its connection pooler",
-    REPLICATION: "spec.postgresql.synchronous",
-    LEASE: "spec.primaryLease",
-    RETURN: "readinessProbe",
-    NO_API: "an affinity that keeps CoreDNS and applications off the only k3s server",
-    SERVICE: "tolerationSeconds in spec.affinity.tolerations",
+_FASTEST = PROFILES[-1]
+_HARDEN = f"drkit drill harden --failover {_FASTEST.goal}s"
+
+# The setting that determines how long each part takes, with the value that shortens it most.
+_ADVICE = {
+    DETECTION: f"set node-monitor-grace-period={_FASTEST.nodes.grace}s: {_HARDEN}",
+    ENDPOINTS: f"set readinessProbe to periodSeconds: 5, failureThreshold: 2: {_HARDEN}",
+    BALANCER: f"set the health check to every {_FASTEST.balancer.interval} s,"
+    f" with {_FASTEST.balancer.retries} retries: {_HARDEN}",
+    PROMOTION: f"set the operator's --leader-lease-duration={_FASTEST.operator_lease.duration}: {_HARDEN}",
+    RESCHEDULING: f"set replicas: 2, and tolerationSeconds: {_FASTEST.eviction}: {_HARDEN}",
+    RECONNECTION: f"set the connect timeout of the client, or of its pooler, to {_FASTEST.connect_timeout} s",
+    REPLICATION: "add an instance, or set spec.postgresql.synchronous.dataDurability: preferred",
+    LEASE: f"set spec.primaryLease.leaseDurationSeconds: {_FASTEST.primary_lease.duration}: {_HARDEN}",
+    RETURN: "give the application a readinessProbe that needs DNS and its database",
+    NO_API: f"keep CoreDNS and applications off the only k3s server with an affinity: {_HARDEN}",
+    SERVICE: f"set tolerationSeconds: 0 in spec.affinity.tolerations: {_HARDEN}",
 }
 
-_POD_SETTINGS = _SETTINGS | {DETECTION: "readinessProbe and spec.failoverDelay"}
+_POD_ADVICE = _ADVICE | {DETECTION: f"set spec.failoverDelay: 0, and readinessProbe.periodSeconds: 5: {_HARDEN}"}
 """The same for faults on pods. No grace period has to pass if a pod fails on a healthy node."""
+_MAX_CAUSES = 3
 
 
 class OutagePart(Value):
@@ -131,15 +137,32 @@ class Outage(Value):
         return round(self.seconds - self.unobserved, 6)
 
 
+def _add_up(outages: Sequence[Outage]) -> Outage | None:
+    """Return one outage that stands for several, which are in their order; None for none."""
+    if not outages:
+        return None
+
+    return Outage(
+        first_failure=outages[0].first_failure,
+        last_failure=outages[-1].last_failure,
+        first_success=outages[-1].first_success,
+        seconds=round(sum(outage.seconds for outage in outages), 6),
+        error=round(sum(outage.error for outage in outages), 6),
+        unobserved=round(sum(outage.unobserved for outage in outages), 6),
+        failed=sum(outage.failed for outage in outages),
+        sent=sum(outage.sent for outage in outages),
+    )
+
+
 class ProbeSeries(Value):
     """The results of one probe, either over new connections or over its long-lived session.
 
     Attributes:
         every: the interval between requests.
-        window: the longest allowed outage; None if the probe is not judged.
+        window: the allowed downtime; None if the probe is not judged.
         unknown: the number of writes that may or may not have been committed.
         longest: the duration of the longest outage, or 0.
-        beyond: ``longest`` minus ``window``; None if not judged. At least ``every`` if an outage never ended.
+        beyond: the observed downtime minus ``window``; None if not judged. At least ``every`` if an outage never ended.
         lateness_p99: the 99th percentile of the send delay.
         latency_p50: the median time from due to success. A skipped request completes with the next one.
         skipped: the requests skipped because the session was busy; not included in ``sent``.
@@ -165,6 +188,17 @@ class ProbeSeries(Value):
     skipped: int = 0
     goal: float | None = None
     redundancy: str = REDUNDANT
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def total(self) -> float:
+        """The downtime in seconds."""
+        return round(sum(outage.seconds for outage in self.outages), 6)
+
+    @property
+    def downtime(self) -> Outage | None:
+        """All outages as one, with the sums of their durations and errors. None if there was no outage."""
+        return _add_up(self.outages)
 
     @property
     def needs_baseline(self) -> bool:
@@ -289,23 +323,19 @@ class Verdict(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def cause(self) -> str:
-        """The longest part of the worst outage, and the setting behind it; empty if no outage counts.
+        """The longest part of each outage of the worst series, and what shortens it; empty if no outage counts.
 
-        An example is ``detection, 47.3 s; setting: node-monitor-grace-period``.
+        An example is ``detection, 47.3 s; set node-monitor-grace-period=5s: …; then not explained, 16.4 s; …``.
         """
-        outage = _worst_outage(self.series)
-        if outage is None:
+        series = _worst_series(self.series)
+        if series is None:
             return ""
-        if not outage.parts:
-            return OTHER
 
-        longest = max(outage.parts, key=lambda part: part.seconds)
         targets_only_pods = all("/" in fault.target for fault in self.faults)  # a pod is namespace/name
-        settings = _POD_SETTINGS if targets_only_pods else _SETTINGS
+        advice = _POD_ADVICE if targets_only_pods else _ADVICE
 
-        setting = settings.get(longest.name)
-        explanation = f"setting: {setting}" if setting else longest.evidence
-        return f"{longest.name}, {longest.seconds:.1f} s; {explanation}"
+        longest = sorted(series.outages, key=lambda outage: -outage.seconds)[:_MAX_CAUSES]
+        return "; then ".join(_explain(outage, advice) for outage in series.outages if outage in longest)
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -313,22 +343,23 @@ class Verdict(Value):
         return EXIT_CODES[self.outcome]
 
 
-def _worst_outage(all_series: Sequence[ProbeSeries]) -> Outage | None:
-    """Return the longest outage of the series that exceeds its window most, or the longest of all if none does.
+def _explain(outage: Outage, advice: Mapping[str, str]) -> str:
+    if not outage.parts:
+        return OTHER
+
+    longest = max(outage.parts, key=lambda part: part.seconds)
+    return f"{longest.name}, {longest.seconds:.1f} s; {advice.get(longest.name, longest.evidence)}"
+
+
+def _worst_series(all_series: Sequence[ProbeSeries]) -> ProbeSeries | None:
+    """Return the series that exceeds its window most, or else the one with the most downtime; None without outages.
 
     Series without a window or a goal count only if there are no others.
     """
     with_limit = [series for series in all_series if series.window is not None or series.goal is not None]
-    candidates = with_limit or all_series
-    with_outages = [series for series in candidates if series.outages]
-    if not with_outages:
-        return None
+    with_outages = [series for series in with_limit or all_series if series.outages]
 
-    largest_excess = max(map(_excess_seconds, with_outages))
-    worst_series = [series for series in with_outages if _excess_seconds(series) == largest_excess]
-
-    outages = [outage for series in worst_series for outage in series.outages]
-    return max(outages, key=lambda outage: outage.seconds)
+    return max(with_outages, key=lambda series: (_excess_seconds(series), series.total), default=None)
 
 
 def _excess_seconds(series: ProbeSeries) -> float:

@@ -16,8 +16,8 @@ from functools import reduce
 from typing import Any
 
 from drkit.availability.audit.failover.object_tuning import Tuning
-from drkit.availability.audit.failover.profiles import SettingChange
 from drkit.availability.audit.rules.base import spec_fix
+from drkit.availability.failover_profiles import SettingChange
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.common.values import Value

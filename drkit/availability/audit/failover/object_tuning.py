@@ -22,13 +22,13 @@ from drkit.availability.audit.failover.placement import (
     needs_own_node,
     needs_spare_node,
 )
-from drkit.availability.audit.failover.profiles import FailoverProfile, SettingChange
 from drkit.availability.audit.node_loss_timing import UNREACHABLE_TAINT, eviction_delay
 from drkit.availability.audit.rules.failure_timing import short_tolerations
 from drkit.availability.audit.rules.postgres_availability import is_operator
 from drkit.availability.audit.rules.redundancy import agent_only_affinity
 from drkit.availability.audit.snapshot import AuditSnapshot
 from drkit.availability.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING, SERVICE
+from drkit.availability.failover_profiles import FailoverProfile, SettingChange
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import ObjectView
@@ -137,6 +137,9 @@ def find_objection(tuning: Tuning, snapshot: AuditSnapshot, autoscalers: Sequenc
     replaces_instances = tuning.governs_rollout or "affinity" in tuning.spec
     if replaces_instances and isinstance(target, PostgresView) and target.update_strategy == "supervised":
         return "its primary is only updated by hand"
+
+    if (sets_replicas or replaces_pods) and target.ref in snapshot.with_own_data:
+        return "its database is in no claim, so a new pod would start without the data"
 
     if (sets_replicas or replaces_pods) and isinstance(target, DeploymentView | PoolerView):
         return _find_local_state(target.raw_pod_spec) or _find_missing_node(snapshot, target, tuning.spec)

@@ -33,7 +33,6 @@ from drkit.availability.audit.failover.machine_settings import (
 )
 from drkit.availability.audit.failover.object_edits import ObjectEdit, OriginalFields, plan_edits
 from drkit.availability.audit.failover.object_tuning import find_objection, tune_objects
-from drkit.availability.audit.failover.profiles import PROFILES, FailoverProfile, SettingChange
 from drkit.availability.audit.failover.rollout import RolloutStep, nothing_to_revert
 from drkit.availability.audit.k3s_servers import read_k3s_args
 from drkit.availability.audit.node_loss_timing import grace_period
@@ -44,16 +43,21 @@ from drkit.availability.drill.request_paths import find_backend
 from drkit.availability.drill.snapshot import SNAPSHOT_VIEWS
 from drkit.availability.drill.target_cluster import DrillCluster
 from drkit.availability.drill.verdict import BALANCER, DETECTION
+from drkit.availability.failover_profiles import PROFILES, FailoverProfile, SettingChange
 from drkit.cluster import addons
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
 from drkit.cluster.views.data import LeaseView
 from drkit.cluster.views.network import IngressView
 from drkit.cluster.views.workloads import AutoscalerView, WorkloadView
+from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.clock import SystemClock
 from drkit.common.errors import PreflightFailed, SourceFailed
+from drkit.common.values import Ref
 from drkit.config.failover_section import FailoverConfig, NodeTiming
 from drkit.config.model import Config
 from drkit.config.patch_section import merge_patches, object_key
+from drkit.sources.inventory.database_servers import find_ephemeral_databases, visible_containers
+from drkit.sources.inventory.server_processes import find_server_processes
 from drkit.target.providers.power_control import BalancerCheck
 
 _log = logging.getLogger(__name__)
@@ -138,7 +142,13 @@ def _read_snapshot(cluster: DrillCluster) -> AuditSnapshot:
         databases = tuple(database for database in databases if str(database.ref) == chosen)
 
     arguments = {name: read_k3s_args(cluster.nodes[name]) for name in cluster.k3s_servers}
-    return replace(snapshot, postgres=databases, configured_args=arguments)
+    return replace(snapshot, postgres=databases, configured_args=arguments, with_own_data=_find_own_data(cluster))
+
+
+def _find_own_data(cluster: DrillCluster) -> frozenset[Ref]:
+    containers = list(visible_containers(ClusterPods(cluster.kube).existing()))
+    processes = find_server_processes(containers, cluster.kube, cluster.nodes)
+    return frozenset(found.server.workload for found in find_ephemeral_databases(containers, processes))
 
 
 def _require_suitable(cluster: DrillCluster, snapshot: AuditSnapshot) -> None:

@@ -1,7 +1,7 @@
 """The result of ``drkit drill harden --failover``: the plan, and the drills before and after, as text and as a picture.
 
 The command shortens timeouts by applying a *profile*. Its drills take a node down while probes request *pages* (HTTP
-URLs) and send *writes* to PostgreSQL. The *goal* is the longest outage of a page that the user accepts. The *price* of
+URLs) and send *writes* to PostgreSQL. The *goal* is the most downtime of a page that the user accepts. The *price* of
 a change is its drawback, for example that a node which only stalls may count as lost.
 """
 
@@ -16,9 +16,9 @@ from typing import NamedTuple, Self
 
 from pydantic import computed_field
 
-from drkit.availability.audit.failover.profiles import PROFILES, SettingChange
 from drkit.availability.drill.resolved_scenario import HTTP, REDUNDANT, SQL_WRITE
 from drkit.availability.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, ProbeSeries, Verdict
+from drkit.availability.failover_profiles import PROFILES, SettingChange
 from drkit.common.pages import render_page
 from drkit.common.text_format import format_table, printable
 from drkit.common.values import Value
@@ -33,13 +33,13 @@ class FailoverRun(Value):
     """The result of one run of a drill. Outages include those when the node returns.
 
     Attributes:
-        pages: the longest outage of a page, in seconds; None if none was probed. Pages that depend on a single pod
+        pages: the sum of a page's outages, in seconds; None if none was probed. Pages that depend on a single pod
             count only if there are no others.
-        writes: the longest outage of writes to PostgreSQL, in seconds; None if they were not probed.
+        writes: the sum of the outages of writes to PostgreSQL, in seconds; None if they were not probed.
         acknowledged: the number of writes that PostgreSQL confirmed.
         lost: how many of those were missing afterwards.
         harmed: whether there were two primaries, or the cluster was not left as it was found.
-        cause: the largest part of the worst outage, with the setting behind it.
+        cause: the largest part of each outage, with what shortens it.
         on_return: a description of each outage that started after the node was powered on.
     """
 
@@ -66,8 +66,8 @@ class FailoverRun(Value):
         return cls(
             drill=verdict.name,
             run=verdict.run,
-            pages=_longest_outage(pages),
-            writes=_longest_outage(writes),
+            pages=_most_downtime(pages),
+            writes=_most_downtime(writes),
             acknowledged=sum(ledger.acknowledged for ledger in verdict.ledgers),
             lost=sum(len(ledger.lost) for ledger in verdict.ledgers),
             harmed=verdict.harmed,
@@ -82,8 +82,8 @@ class FailoverRun(Value):
         return page_outage <= goal and write_outage <= goal + WRITE_ALLOWANCE
 
 
-def _longest_outage(probes: Sequence[ProbeSeries]) -> float | None:
-    return max((series.longest for series in probes), default=None)
+def _most_downtime(probes: Sequence[ProbeSeries]) -> float | None:
+    return max((series.total for series in probes), default=None)
 
 
 def _describe_outages_on_return(verdict: Verdict) -> Iterator[str]:

@@ -10,7 +10,7 @@ can revert them.
 Terms:
 
 - A *profile* is a set of timeouts. Its *price* is that a node which only stalls may count as lost.
-- The *goal* is the longest outage of a probed HTTP URL that the user accepts. Writes to PostgreSQL may fail for five
+- The *goal* is the most downtime of a probed HTTP URL that the user accepts. Writes to PostgreSQL may fail for five
   seconds more. A drill *misses* the goal if over a fifth of its runs exceed these limits.
 - A *verdict* is the result of one run of a drill.
 - The *baseline* holds the outages by which nightly drills are judged. New settings need a new one.
@@ -37,7 +37,6 @@ from drkit.availability.audit.failover.machine_settings import (
 )
 from drkit.availability.audit.failover.object_edits import OriginalFields
 from drkit.availability.audit.failover.plan import FailoverPlan, plan_failover
-from drkit.availability.audit.failover.profiles import PROFILES, choose_profile
 from drkit.availability.audit.failover.report import FailoverReport, FailoverRun, render_picture, too_slow
 from drkit.availability.audit.failover.rollout import (
     RolloutReverted,
@@ -53,6 +52,7 @@ from drkit.availability.drill.refusals import check_forceable
 from drkit.availability.drill.revert import api_is_up, lock_drills
 from drkit.availability.drill.target_cluster import DrillCluster, open_target_cluster, with_found_sites
 from drkit.availability.drill.verdict import PASSED, Verdict
+from drkit.availability.failover_profiles import PROFILES, choose_profile
 from drkit.cluster import addons
 from drkit.cluster.declared_patches import DRIFTED, check_patches, select_drifted
 from drkit.cluster.lease import acquire_lease

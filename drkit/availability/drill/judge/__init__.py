@@ -5,7 +5,7 @@ are in seconds, and points in time are seconds since the start of the record. Th
 
 - A *probe* sends requests to one target at a fixed interval. A request is *due* at its scheduled time.
 - A *series* is a probe's requests over new connections, or those over its *session*, one long-lived connection.
-- A *window* is the longest outage that a probe may have. Its *goal* is the window in the scenario's file, which
+- A *window* limits the sum of a probe's outages. Its *goal* is the window in the scenario's file, which
   drkit.yaml or earlier runs can override.
 - The *steady state* is the period before the first fault in which no request may fail.
 
@@ -17,7 +17,7 @@ The judge applies these rules:
   among timely responses. If all requests hang, the outage ends when the first response arrives.
 - A failure of drkit's own tunnel proves nothing about the target. Nor does a period in which this machine was
   suspended.
-- An outage is measured with a known error. A window is exceeded if the measured duration is longer (simple acceptance,
+- An outage is measured with a known error. A window is exceeded if the measured sum is longer (simple acceptance,
   JCGM 106:2012, 8.2). If the difference is below the error, a note marks the run as inconclusive.
 - A request that was skipped because the session was busy is neither a success nor a failure. It counts toward latency,
   and a note is added if it could hide an outage.

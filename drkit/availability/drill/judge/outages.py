@@ -10,8 +10,8 @@ A probe only samples its target. The true start lies between the previous succes
 applies to the end. So every duration has a measurement error of at least one probe interval.
 
 A *series* is a probe's requests over new connections, or those over its *session*, one long-lived connection. A request
-is *due* at its scheduled time, and is *skipped* if the session still waits for an earlier response. A *window* is the
-longest outage that a probe may have. The *control probe* tests only this machine and has none. Times are in seconds.
+is *due* at its scheduled time, and is *skipped* if the session still waits for an earlier response. A *window*
+limits the sum of a probe's outages. The *control probe* tests only this machine and has none. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -306,9 +306,8 @@ def percentile(ordered: Sequence[float], share: float) -> float:
 
 
 def _seconds_beyond_window(probe: Probe, outages: Sequence[Outage]) -> float:
-    """Return by how much the longest outage exceeded the window. A negative result is time to spare."""
-    longest = max((outage.observed_seconds for outage in outages), default=0.0)
-    beyond = round(longest - (probe.window or 0.0), 6)
+    """Return by how much the sum of the outages exceeded the window. A negative result is time to spare."""
+    beyond = round(sum(outage.observed_seconds for outage in outages) - (probe.window or 0.0), 6)
 
     # An outage that never ended exceeds any window.
     if any(outage.first_success is None for outage in outages):
@@ -322,48 +321,27 @@ def check_window(name: str, series: ProbeSeries) -> Iterator[Finding]:
     Only ``observed_seconds`` can exceed a window. They exclude the end of an outage if requests were skipped there.
     """
     window = series.window
-    if series.beyond is None or window is None:
+    downtime = series.downtime
+    if series.beyond is None or window is None or downtime is None:
         return
 
-    ongoing = next((outage for outage in series.outages if outage.first_success is None), None)
-    if ongoing is not None:
-        yield exceeded(
-            f"{name} was still down when the probes stopped, after {format_seconds(ongoing.seconds)}"
-            f" ± {format_seconds(ongoing.error)}; its window is {format_seconds(window)}"
-        )
+    duration = f"{format_seconds(downtime.seconds)} ± {format_seconds(downtime.error)}"
+    if len(series.outages) > 1:
+        duration += f" in {len(series.outages)} outages"
 
-    ended = [outage for outage in series.outages if outage.first_success is not None]
-    too_long = [outage for outage in ended if outage.observed_seconds > window]
-    if too_long:
-        yield exceeded(_describe_excess(name, too_long, window))
+    if downtime.first_success is None:
+        yield exceeded(
+            f"{name} was still down when the probes stopped, after {duration}; its window is {format_seconds(window)}"
+        )
+        return
+
+    if series.beyond > 0:
+        excess = f"{'at least ' if downtime.unobserved else ''}{format_seconds(series.beyond)}"
+        yield exceeded(f"{name} was down for {duration}, {excess} more than its window of {format_seconds(window)}")
 
     # A window of 0 allows no failed request at all, so the measurement error does not matter.
-    borderline = next((outage for outage in ended if abs(outage.seconds - window) < outage.error), None)
-    if window and borderline is not None:
+    if window and abs(downtime.seconds - window) < downtime.error:
         yield note(
-            f"{name}: {format_seconds(borderline.seconds)} is closer to the window of {format_seconds(window)} than"
-            f" ± {format_seconds(borderline.error)}: the result is inconclusive, use a shorter probe interval"
+            f"{name}: {format_seconds(downtime.seconds)} is closer to the window of {format_seconds(window)} than"
+            f" ± {format_seconds(downtime.error)}: the result is inconclusive, use a shorter probe interval"
         )
-
-    met_each_time = not too_long and ongoing is None
-    total = sum(outage.seconds for outage in series.outages)
-    if met_each_time and total > window:
-        yield note(
-            f"{name} met its window each time, but was down {len(series.outages)} times for {format_seconds(total)}"
-        )
-
-
-def _describe_excess(name: str, too_long: Sequence[Outage], window: float) -> str:
-    worst = max(too_long, key=lambda outage: outage.observed_seconds)
-    excess = format_seconds(worst.observed_seconds - window)
-    if worst.unobserved:
-        excess = f"at least {excess}"
-
-    message = (
-        f"{name} was down for {format_seconds(worst.seconds)} ± {format_seconds(worst.error)},"
-        f" {excess} more than its window of {format_seconds(window)}"
-    )
-    if len(too_long) > 1:
-        message += f"; {len(too_long) - 1} more of its outages were too long"
-
-    return message

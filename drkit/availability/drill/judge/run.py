@@ -5,7 +5,7 @@ later. Each check yields findings, and the worst decides the outcome: ``exceeded
 ``invalid`` if the measurement cannot be trusted, and ``lost`` if acknowledged writes are missing.
 
 A *series* is a probe's requests over new connections, or those over its *session*, one long-lived connection. Its
-*window* is the longest outage that is allowed. A *ledger* compares a probe's writes with the rows found afterwards.
+*window* limits the sum of its outages. A *ledger* compares a probe's writes with the rows found afterwards.
 
 The docstring of the package lists the rules. Times are seconds since the start of the record.
 """

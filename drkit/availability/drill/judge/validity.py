@@ -3,8 +3,8 @@
 These checks are about the measurement, not about the cluster's answer to the fault. A flaw that could change the
 outcome makes the run invalid. A smaller one only adds a note.
 
-The *steady state* is the period before the first fault in which no request may fail. A *window* is the longest outage
-that a probe may have. Points in time are seconds since the start of the record.
+The *steady state* is the period before the first fault in which no request may fail. A *window* limits the sum of a
+probe's outages. Points in time are seconds since the start of the record.
 
 The *prober* is the process that sends each request when it is *due*, through an SSH *tunnel* if only nodes can reach
 the target. A *series* is a probe's requests over new connections, or those over its *session*, one long-lived
@@ -336,10 +336,10 @@ class _SendDelays:
         if window is None:
             return
 
-        for outage in self.series.outages:
-            delay_at_start = self._delay_at(outage.first_failure)
-            delay_at_end = self._delay_at(outage.first_failure + outage.seconds)
-            yield _Excess(seconds=outage.observed_seconds - window, error=delay_at_start + delay_at_end)
+        outages = self.series.outages
+        edges = [edge for outage in outages for edge in (outage.first_failure, outage.first_failure + outage.seconds)]
+        if downtime := self.series.downtime:
+            yield _Excess(seconds=downtime.observed_seconds - window, error=sum(map(self._delay_at, edges)))
 
     def _delay_at(self, edge: float) -> float:
         """Return the longest delay of a request that was waiting to be sent within two intervals of time ``edge``."""
@@ -387,7 +387,7 @@ def _check_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest]
 def check_adjacent_tunnel_failures(
     spec: ExpectedSeries, requests: Sequence[SentRequest], outages: Sequence[Outage]
 ) -> Iterator[Finding]:
-    """Yield a finding for each outage that an adjacent tunnel failure makes impossible to judge.
+    """Yield a finding if tunnel failures beside the outages make their sum impossible to judge.
 
     ``requests`` must include the tunnel failures and be sorted by due time.
     """
@@ -395,21 +395,23 @@ def check_adjacent_tunnel_failures(
     if not window or not spec.is_judged or not _count_tunnel_failures(spec, requests):
         return
 
+    shortest = 0.0
+    longest = 0.0
     for outage in outages:
         # If the tunnel was down before the first failure, the outage may have started earlier.
-        longest = outage.seconds + _tunnel_downtime_before(requests, outage.first_failure)
+        longest += outage.seconds + _tunnel_downtime_before(requests, outage.first_failure)
 
         # If it was down before the end, the outage may have ended one interval after its last failure.
-        shortest = outage.observed_seconds
+        shortest += outage.observed_seconds
         end = requests[-1].due if outage.first_success is None else outage.first_success
         if _tunnel_downtime_before(requests, end):
             shortest -= max(0.0, end - outage.last_failure - spec.probe.every)
 
-        if shortest <= window < longest:
-            yield invalid(
-                f"{spec.name} was down for {format_seconds(max(0.0, shortest))} to {format_seconds(longest)},"
-                f" and its window is {format_seconds(window)}: the tunnel failed just before or after the outage"
-            )
+    if shortest <= window < longest:
+        yield invalid(
+            f"{spec.name} was down for {format_seconds(max(0.0, shortest))} to {format_seconds(longest)},"
+            f" and its window is {format_seconds(window)}: the tunnel failed just before or after the outage"
+        )
 
 
 def _tunnel_downtime_before(requests: Sequence[SentRequest], due: float) -> float:

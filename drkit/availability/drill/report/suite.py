@@ -2,7 +2,7 @@
 
 Each scenario that runs is a drill, and gets a *verdict*. From best to worst, its outcome is ``passed``, ``exceeded``
 (the cluster missed a requirement), ``invalid`` (the measurement cannot be trusted) or ``lost`` (writes are missing).
-A *window* is the longest outage that a probe may have.
+A *window* limits the sum of a probe's outages.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The layout of one probe's row in the timeline of a drill. ``templates/drill_timeline.svg`` draws it.
 
 From top to bottom, a row has a curve of latencies, a *strip* of requests, and a ruler that compares each outage with
-its window, the longest outage that is allowed. The strip consists of *cells*, each for one or more requests.
+its window, which limits the sum of its outages. The strip consists of *cells*, each for one or more requests.
 
 A row shows one *series*: a probe's requests over new connections, or those over its long-lived session. A request is
 *due* at its scheduled time, and is *skipped* if the session still waits for an earlier response.
@@ -73,17 +73,12 @@ class PixelRange(NamedTuple):
 
 
 class OutageSpan(NamedTuple):
-    """The horizontal positions of an outage. ``allowed`` is the end of its window, or its own end without one."""
+    """The horizontal positions of an outage. ``allowed`` is where the window is used up, or else its own end."""
 
     outage: Outage
     left: float
     right: float
     allowed: float
-
-    @property
-    def ruler(self) -> PixelRange:
-        """The room that the outage and its window take together."""
-        return PixelRange(self.left, max(self.right, self.allowed))
 
 
 class DurationLabel(NamedTuple):
@@ -118,7 +113,8 @@ class TimelineRow:
         right = max(self._x(start + outage.seconds), left + 1)  # even the shortest outage must be visible
 
         window = self.series.window
-        allowed = right if window is None else self._x(start + window)
+        used = sum(earlier.seconds for earlier in self.series.outages if earlier.first_failure < start)
+        allowed = right if window is None else self._x(start + max(0.0, window - used))
         return OutageSpan(outage, left, right, allowed)
 
     def blocks(self, outcome: str) -> list[tuple[float, float]]:
@@ -153,16 +149,22 @@ class TimelineRow:
 
         return [line for line in lines if line]
 
+    def _room_of(self, span: OutageSpan) -> PixelRange:
+        """Return the room that an outage takes. Only the last one shows what is left of the window."""
+        return PixelRange(span.left, max(span.right, span.allowed) if span is self.outages[-1] else span.right)
+
     def duration_labels(self) -> Iterator[DurationLabel]:
         """Yield a label for each outage that has room on its right or its left. Longer outages choose first."""
         axis = PixelRange(LEFT, RIGHT)
-        occupied = [span.ruler for span in self.outages]
+        occupied = [self._room_of(span) for span in self.outages]
 
         for span in sorted(self.outages, key=lambda span: -span.outage.seconds):
-            text = verdict_text.format_outage_with_window(self.series, span.outage)
+            text = verdict_text.format_outage(span.outage)
+            if len(self.outages) == 1:
+                text = verdict_text.format_outage_with_window(self.series, span.outage)
             width = CHAR_WIDTH * len(text)
 
-            left, right = span.ruler
+            left, right = self._room_of(span)
             on_the_right = PixelRange(right + 1, right + _LABEL_GAP + width)
             on_the_left = PixelRange(left - _LABEL_GAP - width, left - 1)
 

@@ -1,7 +1,7 @@
 """The outages of one scenario across its runs, for ``drkit drill list NAME`` and the web console.
 
-A trend has a line for each probe with a *window*, the longest outage that is allowed. Each point of the line is the
-longest outage in one run. Durations are in seconds.
+A trend has a line for each probe with a *window*, which limits the sum of its outages. Each point of the line is that
+sum in one run. Durations are in seconds.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class TrendPoint(Value):
 
     Attributes:
         run_index: the position of the run in ``Trend.runs``.
-        seconds: the longest outage (± ``error``), or 0 if there was none.
+        seconds: the sum of the outages (± ``error``), or 0 if there was none.
         ended: False if the probe was still down when the drill stopped.
         is_valid: whether the measurements of the run can be trusted.
     """
@@ -122,11 +122,11 @@ def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
 
 
 def _build_point(run_index: int, series: ProbeSeries, *, is_valid: bool) -> TrendPoint:
-    outage = verdict_text.longest_outage(series)
+    outage = series.downtime
 
     return TrendPoint(
         run_index=run_index,
-        seconds=series.longest,
+        seconds=series.total,
         error=0.0 if outage is None else outage.error,
         window=series.window,
         ended=outage is None or outage.first_success is not None,

@@ -1,7 +1,7 @@
 """The verdict of a drill as an HTML page, for its report file and for the web console.
 
 A *series* is a probe's requests over new connections, or those over one long-lived connection. The *breakdown* divides
-its longest outage into *parts* by cause, such as detection, promotion and reconnection.
+each outage into *parts* by cause, such as detection, promotion and reconnection.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ _AXIS_HEADROOM = 1.02
 
 
 def render_verdict_page(verdict: Verdict, entries: Sequence[RecordEntry], frame: PageFrame | None = None) -> str:
-    """Return the HTML page of a drill, with its timeline and the breakdown of each probe's longest outage.
+    """Return the HTML page of a drill, with its timeline and the breakdown of each outage.
 
     Args:
         entries: the drill's record. If it is empty, the timeline shows neither requests nor cluster events.
         frame: what surrounds the page in the web console; None for a standalone file.
     """
     breakdowns = _outages_to_break_down(verdict)
-    longest = max((series.longest for series, _ in breakdowns), default=0.0)
+    longest = max((outage.seconds for _, outage in breakdowns), default=0.0)
     breakdown_axis = TimeAxis([ChartSpan(start=0.0, seconds=longest * _AXIS_HEADROOM)], LEFT, RIGHT)
 
     # The CSS class is numbered among all possible parts, so a cause has the same color on every page.
@@ -50,11 +50,5 @@ def render_verdict_page(verdict: Verdict, entries: Sequence[RecordEntry], frame:
 
 
 def _outages_to_break_down(verdict: Verdict) -> list[tuple[ProbeSeries, Outage]]:
-    """Return each series with its longest outage, if the judge divided that into parts."""
-    breakdowns = []
-    for series in verdict.series:
-        outage = verdict_text.longest_outage(series)
-        if outage is not None and outage.parts:
-            breakdowns.append((series, outage))
-
-    return breakdowns
+    """Return each outage that the judge has divided into parts, with its series."""
+    return [(series, outage) for series in verdict.series for outage in series.outages if outage.parts]

@@ -3,11 +3,11 @@
 The short and the full report come first. Then follow the headline, the list of requirements, and the formats of single
 values, which the HTML templates use too.
 
-A *series* is a probe's requests over new connections, or those over its long-lived session. Its *window* is the longest
-outage that is allowed. A *ledger* compares a probe's writes with the rows that were found afterwards.
+A *series* is a probe's requests over new connections, or those over its long-lived session. Its *window* limits the
+sum of its outages, its *downtime*. A *ledger* compares a probe's writes with the rows that were found afterwards.
 
 A window comes from drkit.yaml, from the *baseline* (earlier runs that the user chose), or from the *goal* in the
-scenario's file. ``series.beyond`` is the seconds by which the longest outage exceeded the window: negative if there was
+scenario's file. ``series.beyond`` is the seconds by which the downtime exceeded the window: negative if there was
 time to spare, and None if the series is not judged. *Pages* are the HTTP probes, and *writes* the SQL write probes.
 """
 
@@ -47,13 +47,14 @@ NO_VALUE = "–"
 _INVALID_NEXT_STEP = "next: fix the cause and repeat the drill: drkit restore runbook drill-refused-or-invalid"
 _BASELINE_NEXT_STEP = "next: record a baseline, so that a longer outage raises an alarm: drkit drill baseline"
 
-_PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99")
+_PROBE_HEADINGS = ("PROBE", "WINDOW", "DOWNTIME", "", "FAILED", "P50", "P99")
 _FAULT_HEADINGS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
 _BREAKDOWN_HEADINGS = ("PROBE", "PART", "START", "TOOK", "EVIDENCE")
 
 _TWO_DIGIT_ERROR_LIMIT = 0.095
 """A measurement with a smaller error, in seconds, is shown with two decimals."""
 _MAX_LISTED_RANGES = 5
+_MAX_LISTED_OUTAGES = 5
 
 
 def render_verdict_summary(verdict: Verdict) -> list[str]:
@@ -95,12 +96,12 @@ def _needs_baseline(verdict: Verdict) -> bool:
 def impact_lines(verdict: Verdict) -> list[str]:
     """Return three lines about what users noticed, or none if no fault was sent.
 
-    The cause is the largest part of the outage, with the setting behind it. Control characters in names from the
+    The cause is the largest part of each outage, with what shortens it. Control characters in names from the
     cluster are not replaced. For example::
 
         pages:  down for 14.2 s (allowed 15 s)
         writes: no outage (allowed 30 s); none of 1500 acknowledged writes lost
-        cause:  detection, 12.0 s; setting: node-monitor-grace-period
+        cause:  detection, 12.0 s; set node-monitor-grace-period=5s: drkit drill harden --failover 15s
     """
     if all(fault.sent is None for fault in verdict.faults):
         return []
@@ -115,17 +116,17 @@ def impact_lines(verdict: Verdict) -> list[str]:
 
 
 def _describe_worst_of_kind(verdict: Verdict, probe_kind: str) -> str:
-    """Describe the series that exceeded its window most, or else the one with the longest outage."""
+    """Describe the series that exceeded its window most, or else the one with the most downtime."""
     candidates = [series for series in verdict.series if series.kind == probe_kind]
     if not candidates:
         return "not probed"
 
-    worst = max(candidates, key=lambda series: (_excess_seconds(series), series.longest))
-    outage = longest_outage(worst)
+    worst = max(candidates, key=lambda series: (_excess_seconds(series), series.total))
+    outage = worst.downtime
     if outage is None:
         text = "no outage"
     else:
-        text = f"down for {outage.seconds:.1f} s{_ongoing_suffix(outage)}"
+        text = f"down for {outage.seconds:.1f} s{_list_outages(worst)}{_ongoing_suffix(outage)}"
         has_several_probes = any(series.probe != worst.probe for series in candidates)
         if has_several_probes:
             text = f"{worst.probe.removeprefix('page/')} {text}"
@@ -137,6 +138,18 @@ def _describe_worst_of_kind(verdict: Verdict, probe_kind: str) -> str:
         limits.append(f"goal {format_window(worst.goal)}")
 
     return f"{text} ({', '.join(limits)})" if limits else text
+
+
+def _list_outages(series: ProbeSeries) -> str:
+    """Return `` in 2 outages of 24.8 + 16.4 s``, or an empty string for a single one."""
+    if len(series.outages) <= 1:
+        return ""
+
+    durations = [f"{outage.seconds:.1f}" for outage in series.outages[:_MAX_LISTED_OUTAGES]]
+    if len(series.outages) > _MAX_LISTED_OUTAGES:
+        durations.append("…")
+
+    return f" in {len(series.outages)} outages of {' + '.join(durations)} s"
 
 
 def render_verdict(verdict: Verdict) -> list[str]:
@@ -166,7 +179,7 @@ def probe_row(series: ProbeSeries) -> list[str]:
     return [
         printable(series_label(series)),
         format_window(series.window),
-        format_outage(longest_outage(series)),
+        format_outage(series.downtime),
         format_margin(series),
         format_failures(series),
         format_latency(series, series.latency_p50),
@@ -205,18 +218,14 @@ def _breakdown_lines(verdict: Verdict) -> list[str]:
 
     rows = []
     for series in verdict.series:
-        outage = longest_outage(series)
-        if outage is None:
-            continue
-
-        for part in outage.parts:
+        for part in (part for outage in series.outages for part in outage.parts):
             started = format_offset(part.started, origin)
             cells = (series_label(series), part.name, started, f"{part.seconds:.1f} s", part.evidence)
             rows.append([printable(cell) for cell in cells])
 
     if not rows:
         return []
-    return ["breakdown of the longest outages:", *format_table(_BREAKDOWN_HEADINGS, rows)]
+    return ["breakdown of the outages:", *format_table(_BREAKDOWN_HEADINGS, rows)]
 
 
 def _ledger_line(ledger: WriteSummary) -> str:
@@ -240,13 +249,14 @@ def _summarize_passed(verdict: Verdict) -> str:
         return "no baseline yet" if _needs_baseline(verdict) else "no probe has a window"
 
     # A probe with a short window can be the closest to it without any outage.
-    interrupted = [series for series in judged if longest_outage(series) is not None]
+    interrupted = [series for series in judged if series.downtime is not None]
     closest = max(interrupted or judged, key=lambda series: series.beyond or 0.0)
-    outage = longest_outage(closest)
+    outage = closest.downtime
     if outage is None:
         detail = "no outage"
     else:
         detail = f"closest {series_label(closest)}, down for {format_outage_with_window(closest, outage)}"
+        detail += _list_outages(closest)
 
     return _with_lost_writes(f"every window met, {detail}", verdict.ledgers)
 
@@ -257,10 +267,10 @@ def _summarize_exceeded(verdict: Verdict) -> str:
         return _summarize_reasons(verdict)
 
     worst = max(exceeding, key=_excess_seconds)
-    summary = f"{series_label(worst)} was down for {format_outage(longest_outage(worst))}"
+    summary = f"{series_label(worst)} was down for {format_outage(worst.downtime)}{_list_outages(worst)}"
 
     # An outage that never ended counts as exceeded even if it was shorter than the window.
-    if worst.window is not None and worst.longest > worst.window:
+    if worst.window is not None and worst.total > worst.window:
         summary += f", {worst.beyond:.1f} s more than its window of {format_window(worst.window)}"
 
     return _with_lost_writes(summary, verdict.ledgers)
@@ -312,7 +322,7 @@ class DrillRequirement:
     """A window, expected event or invariant of a drill, and whether it was met.
 
     Attributes:
-        seconds: for a window, the probe's longest outage. None for all other requirements.
+        seconds: for a window, the probe's downtime. None for all other requirements.
     """
 
     name: str
@@ -334,8 +344,8 @@ def _window_requirement(series: ProbeSeries) -> DrillRequirement:
     return DrillRequirement(
         name=f"{series_label(series)} within {format_window(series.window)}",
         met=not exceeds_window(series),
-        evidence=f"{format_outage(longest_outage(series))}, {format_margin(series)}",
-        seconds=series.longest,
+        evidence=f"{format_outage(series.downtime)}, {format_margin(series)}",
+        seconds=series.total,
     )
 
 
@@ -401,13 +411,8 @@ def series_label(series: ProbeSeries) -> str:
     return series_name(series.probe, session=series.session)
 
 
-def longest_outage(series: ProbeSeries) -> Outage | None:
-    """Return the longest outage of a series, or None if it had none. The earliest wins a tie."""
-    return max(series.outages, key=lambda outage: outage.seconds, default=None)
-
-
 def exceeds_window(series: ProbeSeries) -> bool:
-    """Return whether an outage was too long or never ended. False for a series that is not judged."""
+    """Return whether the downtime was too long, or an outage never ended. False for a series that is not judged."""
     return _excess_seconds(series) > 0
 
 
@@ -452,10 +457,11 @@ def format_margin(series: ProbeSeries) -> str:
     if series.beyond is None:
         return "not judged"
     if series.beyond <= 0:
-        return f"{abs(series.beyond):.1f} s to spare"
+        unobserved = sum(outage.unobserved for outage in series.outages)
+        return f"{abs(series.beyond):.1f} s to spare" + (f", {unobserved:.1f} s not observed" if unobserved else "")
 
     # An outage that is shorter than the window can only have exceeded it by never ending.
-    if series.window is not None and series.longest <= series.window:
+    if series.window is not None and series.total <= series.window:
         return "ongoing at the end"
     return f"exceeded by {series.beyond:.1f} s"
 

@@ -11,9 +11,9 @@ from drkit.availability.audit.failover.drills import follow_primary
 from drkit.availability.audit.failover.object_edits import find_owner
 from drkit.availability.audit.failover.object_tuning import Tuning, find_objection, tune_objects
 from drkit.availability.audit.failover.plan import find_obstacles
-from drkit.availability.audit.failover.profiles import PROFILES, choose_profile
 from drkit.availability.audit.failover.report import FailoverRun, too_slow
 from drkit.availability.drill.scenario_files import load_scenario
+from drkit.availability.failover_profiles import PROFILES, choose_profile
 from drkit.cluster.views.pods import BudgetView
 from drkit.cluster.views.workloads import AutoscalerView
 from drkit.common.bundled_files import bundled_path

@@ -53,7 +53,7 @@ def test_nights_pass_until_the_outage_doubles() -> None:
         "exceeded: worker-down",
         "pages:  down for 100.0 s (allowed 73 s, goal 15 s)",
         "writes: no outage (allowed 5 s, goal 15 s); none of 76 acknowledged writes lost",
-        "cause:  detection, 99.0 s; setting: node-monitor-grace-period",
+        "cause:  detection, 99.0 s; set node-monitor-grace-period=5s: drkit drill harden --failover 15s",
     ]
 
 
@@ -84,7 +84,9 @@ def test_losing_the_only_pod_is_a_regression_if_there_were_two(accepted: str, wi
 def test_wait_for_the_lease_is_a_part_of_its_own() -> None:
     builder = RecordBuilder().promotion(started=2, finished=19.5).probe("write", "sql-write", outages=[(0, 20)])
     builder.event(61, record.LEASE_ACQUIRED, "postgres/main-db", stamp="2026-11-22T02:45:30.200Z", within="73")
-    assert judge_record(builder.entries()).cause == "wait for the primary's Lease, 16.2 s; setting: spec.primaryLease"
+    assert judge_record(builder.entries()).cause.startswith(
+        "wait for the primary's Lease, 16.2 s; set spec.primaryLease"
+    )
 
 
 @pytest.mark.parametrize(("node", "cause"), [(WORKER, "return of the node, 20.0 s"), ("another", "not explained")])

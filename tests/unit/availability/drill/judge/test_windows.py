@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from drkit.availability.drill.judge.outages import percentile
 from drkit.availability.drill.judge.run import judge_record
 from drkit.availability.drill.record import SteadyStateCheck
+from drkit.availability.drill.report.verdict_text import impact_lines
 from drkit.availability.drill.resolved_scenario import HTTP
 from drkit.availability.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.support.drill.record_builder import typical_drill
@@ -49,11 +51,14 @@ def test_exceeded_window_is_reported_with_error_margin() -> None:
     assert verdict.exit_code == 20
 
 
-def test_window_applies_to_each_outage_separately() -> None:
-    twice = page_drill(0).probe("twice", HTTP, window=4.0, outages=[(0.0, 3.0), (8.0, 3.0)])
+def test_window_limits_the_sum_of_the_outages_and_the_report_names_each() -> None:
+    twice = page_drill(0).probe("twice", HTTP, window=4.0, outages=[(0.0, 3.0), (8.0, 2.0)])
+
     verdict = judge_record(twice.entries())
-    assert (verdict.outcome, len(verdict.series[1].outages)) == (PASSED, 2)
-    assert has_note(verdict, "twice met its window each time, but was down 2 times for 6 s")
+
+    assert (verdict.outcome, verdict.series[1].total, verdict.series[1].beyond) == (EXCEEDED, 5.0, 1.0)
+    assert "twice down for 5.0 s in 2 outages of 3.0 + 2.0 s (allowed 4 s)" in impact_lines(verdict)[0]
+    assert re.fullmatch(r"not explained, 3.0 s; .*; then not explained, 2.0 s; .*", verdict.cause)
 
 
 def test_unfinished_outage_always_exceeds_window() -> None:

@@ -33,7 +33,10 @@ def _run(number: int, seconds: float, *, valid: bool = True) -> Verdict:
     return verdict.replace(run=f"run-{number}", started=started, outcome=outcome, series=(page, *verdict.series[1:]))
 
 
-@given(st.lists(st.tuples(st.floats(0.1, 100), st.booleans()), min_size=1, max_size=12), st.randoms())
+@given(
+    st.lists(st.tuples(st.integers(1, 1000).map(lambda tenths: tenths / 10), st.booleans()), min_size=1, max_size=12),
+    st.randoms(),
+)
 def test_median_and_worst_use_last_five_valid_runs(runs: list[tuple[float, bool]], random: object) -> None:
     verdicts = [_run(number, seconds, valid=valid) for number, (seconds, valid) in enumerate(runs)]
     random.shuffle(verdicts)  # type: ignore[attr-defined]  # hypothesis gives a random.Random
