@@ -136,6 +136,7 @@ def create_point(
     inventory: InventoryReport | None = None,
     manual: ManualBackup | None = None,
     before_undo: bool = False,
+    keep_until: datetime | None = None,
 ) -> BackupOutcome:
     """Store every source, and seal the recovery point.
 
@@ -144,6 +145,7 @@ def create_point(
         manual: set if the user has started the backup by hand. It applies to interim points too.
         before_undo: whether the point saves what an undo is about to overwrite. Such a point is not compared with
             earlier ones, and no interim point precedes it.
+        keep_until: when such a point expires, if it is not the only copy of its data.
 
     Raises:
         BackupFailed: every source failed; nothing was sealed.
@@ -154,13 +156,16 @@ def create_point(
     """
     report = inventory or InventoryReport()
 
+    def mark(draft: Descriptor) -> Descriptor:
+        return manual.mark(draft) if manual else draft.replace(keep_until=keep_until)
+
     def seal_point(transfers: Transfers) -> BackupOutcome:
         running = transfers.running()
 
         # An undo has stopped the applications whose data it saves.
         transferred = {} if before_undo else transfers.transferred(running)
         reads = _Reads(sources, plan_moments(sources, transferred, report.applications), transfers, running)
-        return _store_and_seal(site, reads, clock, reporter, report, manual, before_undo=before_undo)
+        return _store_and_seal(site, reads, clock, reporter, report, mark, before_undo=before_undo)
 
     with ExitStack() as stack:
         if any(isinstance(source, LinkedSource) for source in sources):
@@ -200,7 +205,7 @@ def _store_and_seal(
     clock: Clock,
     reporter: Reporter,
     inventory: InventoryReport,
-    manual: ManualBackup | None,
+    mark: Callable[[Descriptor], Descriptor],
     *,
     before_undo: bool,
 ) -> BackupOutcome:
@@ -224,9 +229,7 @@ def _store_and_seal(
         with point.removed_if_interrupted(ready):
             entries = point.store_sources(reads, ready, failed)
             draft = point.describe(entries, inventory, before_undo=before_undo)
-            draft = draft.replace(configuration=published_number(site))
-            if manual is not None:
-                draft = manual.mark(draft)
+            draft = mark(draft.replace(configuration=published_number(site)))
 
             outcome = point.seal(draft, signer, ready)
 
@@ -426,7 +429,7 @@ class _NewPoint:
         if not before_undo:
             for name in used_vaults:
                 in_vault = [entry for entry in entries if entry.vault == name]
-                self._source_names[name] = self._report_source_changes(name, in_vault)
+                self._source_names[name] = self._report_source_changes(name, in_vault, inventory.stopped)
 
         vaults = [self._vaults[name] for name in sorted(used_vaults)]
         return Descriptor(
@@ -440,6 +443,8 @@ class _NewPoint:
             versions={"drkit": __version__},
             warnings=tuple(shorten(warning) for warning in first_lines(self._warnings, _MAX_WARNINGS)),
             applications=inventory.applications,
+            namespaces=inventory.namespaces,
+            stopped=inventory.stopped,
             inventory_error=shorten(inventory.error),
             without_databases=inventory.without_databases,
             before_undo=before_undo,
@@ -487,10 +492,12 @@ class _NewPoint:
             if error is not None and error is not except_for:
                 self._reporter.warn(error.message_with_hint)
 
-    def _report_source_changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
+    def _report_source_changes(
+        self, vault: str, entries: Sequence[SourceEntry], stopped: Sequence[str]
+    ) -> frozenset[str]:
         """Warn of removed sources, and return the names to compare the next point with."""
         names_before = prepare_vaults.last_source_names(self._vaults[vault], self._cluster).read()
-        warnings, source_names = selection.compare_source_names(names_before, entries)
+        warnings, source_names = selection.compare_source_names(names_before, entries, stopped)
 
         for warning in warnings:
             if warning not in self._warnings:

@@ -7,7 +7,7 @@ alarm if data disappears from a namespace that still exists, or if several names
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from typing import NamedTuple
 from urllib.parse import quote
@@ -20,7 +20,8 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated, printable
 from drkit.config.model import Config
 from drkit.sources.kinds import find_kind, namespace_of
-from drkit.vault.points.descriptor import Shrinkage
+from drkit.vault.points.descriptor import Descriptor, Shrinkage
+from drkit.vault.points.model import Point
 from drkit.vault.points.retention import KEEP_REMOVED_SOURCES
 
 _MAX_SHOWN = 4
@@ -35,23 +36,39 @@ class SortedLosses(NamedTuple):
     news: tuple[Finding, ...] = ()
 
 
-def sort_losses(config: Config, shrunk: Sequence[Shrinkage], removed: Sequence[Shrinkage]) -> SortedLosses:
-    """Turn the losses that the deletion of one namespace explains into one piece of news.
+def sort_losses(
+    config: Config, new: Descriptor, earlier: Iterable[Point], shrunk: Sequence[Shrinkage], removed: Sequence[Shrinkage]
+) -> SortedLosses:
+    """Turn the losses that the deletion of one namespace explains into news. So is each deletion that costs no data.
 
     Args:
         shrunk: the losses of sources that the new point still has.
         removed: those of the sources that it no longer has.
     """
-    namespaces = {namespace_of(loss.source) for loss in removed}
-    namespace = namespaces.pop() if len(namespaces) == 1 else ""
+    with_data = {namespace_of(loss.source) for loss in removed}
+    without_data = _deleted_namespaces(new, earlier) - with_data
+
+    suspects = with_data or without_data
+    namespace = next(iter(suspects)) if len(suspects) == 1 else ""
+    news = [_announce(other, ()) for other in sorted(without_data - {namespace})]
     if not namespace or not _is_deleted(config, namespace):
-        return SortedLosses((*shrunk, *removed))
+        return SortedLosses((*shrunk, *removed), tuple(news))
 
     # A source that cannot be removed covers the entire cluster, so it has lost the application's objects.
     shared = [loss for loss in shrunk if not find_kind(loss.source).traits.removable]
     unexplained = tuple(loss for loss in shrunk if loss not in shared)
 
-    return SortedLosses(unexplained, news=(_announce(namespace, removed, shared),))
+    lost = sorted({loss.source for loss in removed}) + sorted({loss.description for loss in shared})
+    return SortedLosses(unexplained, (_announce(namespace, lost), *news))
+
+
+def _deleted_namespaces(new: Descriptor, earlier: Iterable[Point]) -> set[str]:
+    with_namespaces = [point for point in earlier if point.summary.namespaces]
+    if not (new.namespaces and with_namespaces):
+        return set()
+
+    previous = max(with_namespaces, key=lambda point: point.created)
+    return set(previous.summary.namespaces).difference(new.namespaces)
 
 
 def _is_deleted(config: Config, namespace: str) -> bool:
@@ -67,11 +84,10 @@ def _is_deleted(config: Config, namespace: str) -> bool:
         return False
 
 
-def _announce(namespace: str, removed: Sequence[Shrinkage], shared: Sequence[Shrinkage]) -> Finding:
-    lost = sorted({loss.source for loss in removed}) + sorted({loss.description for loss in shared})
+def _announce(namespace: str, lost: Sequence[str]) -> Finding:
+    contents = f" ({join_truncated(lost, _MAX_SHOWN)})" if lost else ""
     message = (
-        f"the namespace {namespace} was deleted ({join_truncated(lost, _MAX_SHOWN)});"
-        f" its last backup is kept for {KEEP_REMOVED_SOURCES.days} days"
+        f"the namespace {namespace} was deleted{contents}; its last backup is kept for {KEEP_REMOVED_SOURCES.days} days"
     )
 
     return Finding(

@@ -80,6 +80,32 @@ def is_accepted_loss(archive: LinkedArchive | None, accepted: Mapping[str, str])
     return archive is not None and accepted.get(_full_name(archive)) == archive.archive_id
 
 
+def ensure_linked_repository(site: Site, vault_name: str, name: str, points: Iterable[Point]) -> None:
+    """Create a linked repository, unless one of the vault's points needs an archive in it.
+
+    Raises:
+        NoRepository: a point needs it, and it is missing. It may be on a disk that the user is about to wipe.
+    """
+    vault = site.vaults[vault_name]
+    repository = vault.linked(name)
+
+    accepted = recorded_archives(vault, site.slug).read().accepted
+    entries = entries_by_repository(points, vault_name).get(name, ())
+    needed = [entry for entry in entries if not is_accepted_loss(entry.linked, accepted)]
+    if not needed:
+        repository.create()
+        return
+
+    try:
+        repository.archives()
+    except NoRepository as error:
+        raise NoRepository(
+            f"its earlier backups are missing: there is no repository at {repository.repository.url}",
+            "if you have moved the vault, copy that directory too; to start again without these backups:"
+            f" drkit status accept missing/{needed[0].name}",
+        ) from error
+
+
 def find_missing_linked(site: Site, name: str, points: Iterable[Point], reporter: Reporter) -> Iterator[LostBackup]:
     """Yield each backup of these points that the linked repositories of the vault ``name`` have lost.
 

@@ -4,11 +4,14 @@ An application stores a file first, and then the row that refers to it. So its r
 them: each restored row then finds its file. The files were transferred once before the point was begun, so that last
 read takes only what has changed since.
 
+Several volumes of one application are read again too. They are from one moment if at most one has changed meanwhile.
+
 An application with a pause is read by itself, so that it does not wait for the data of others.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -17,8 +20,10 @@ from drkit.backup.transfer_sources import Transfers
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.sources.interfaces.linked_source import LinkedSource, Pause, Transfer
 from drkit.sources.interfaces.source import AfterHook, Details, Source
-from drkit.sources.kinds import find_pauses, group_by_application
+from drkit.sources.kinds import find_pauses, group_by_application, namespace_of
 from drkit.vault.points.applications import Application
+
+_PAUSE_HINT = "if they must match, set stop: true in their entries under volumes, or add hooks"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,11 +56,8 @@ def plan_moments(
         if pauses := find_pauses(members):
             paused.append(Moment(sources=dumps, files=files, pauses=pauses))
         else:
-            with_rows = {
-                *(dump.name for dump in dumps),
-                *(file.name for file in files if transferred[file.name].has_rows),
-            }
-            unpaused_files += [file for file in files if with_rows - {file.name}]
+            has_other_data = len(dumps) + len(files) > 1
+            unpaused_files += files if has_other_data else []
 
     in_pauses = {source.name for moment in paused for source in moment.sources}
     others = [source for source in sources if source.name not in in_pauses and not isinstance(source, LinkedSource)]
@@ -87,7 +89,26 @@ def read_moment(
 
         transfers.catch_up(moment.files)
 
+    if not moment.pauses:
+        _record_different_moments(moment.files, transfers)
     return after_hooks
+
+
+def _record_different_moments(files: Iterable[Source], transfers: Transfers) -> None:
+    """Give a gap to the volumes of a namespace that were written at once. Rows and files fit by their order."""
+    transferred = transfers.transferred(running=transfers.running())
+
+    busy = defaultdict(list)
+    for name in sorted(source.name for source in files):
+        if name in transferred and transferred[name].is_busy:
+            busy[namespace_of(name), transferred[name].has_rows].append(name)
+
+    for first, *others in busy.values():
+        if others:
+            text = (
+                f"it is not from the same moment as {', '.join(others)}, because all were being written; {_PAUSE_HINT}"
+            )
+            transfers.add_gap(first, "moment", text)
 
 
 @contextmanager

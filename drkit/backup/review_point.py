@@ -29,6 +29,7 @@ from drkit.sources.kinds import expected_sources, kind_of
 from drkit.vault.base import Vault
 from drkit.vault.local_state import record_path
 from drkit.vault.points import archive_names, catalog, selection, signing
+from drkit.vault.points.applications import is_among
 from drkit.vault.points.descriptor import Descriptor, Shrinkage, SourceEntry
 from drkit.vault.points.missing_archives import record_sealed_point, recorded_archives
 from drkit.vault.points.model import Point, regular_points
@@ -78,7 +79,7 @@ def review_point(
         removed += history.removed_sources(points)
         earlier += points
 
-    losses, news = sort_losses(config, shrunk, removed)
+    losses, news = sort_losses(config, descriptor, earlier, shrunk, removed)
     new_losses = [(descriptor.id, loss) for loss in losses]
     return PointReview(
         descriptor=descriptor.replace(shrinkage=losses, follows=_points_dated_later(descriptor, earlier)),
@@ -205,7 +206,7 @@ class _VaultHistory:
         seen = {source.name for source in self._new.sources}
         for point in points:
             for source in point.entries_in(self._vault.name):
-                if source.name in seen or not self._is_watched(source):
+                if source.name in seen or is_among(source.name, self._new.stopped) or not self._is_watched(source):
                     continue
                 seen.add(source.name)
 

@@ -7,13 +7,14 @@ user runs ``drkit status accept``.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated, printable, shorten
 from drkit.sources.interfaces.source_kind import Counts
-from drkit.sources.kinds import find_kind, kind_of, plain_name
+from drkit.sources.kinds import content_of, find_kind, kind_of, plain_name
 from drkit.vault.points.descriptor import Shrinkage, SourceEntry
 from drkit.vault.points.model import Point
 
@@ -136,7 +137,7 @@ def shrinkage_findings(losses: Iterable[tuple[str, Shrinkage]]) -> tuple[Finding
     return tuple(_finding(group, point, in_group) for (group, point), in_group in by_subject.items())
 
 
-def _finding(group: str, point: str, losses: Iterable[Shrinkage]) -> Finding:
+def _finding(group: str, point: str, losses: Sequence[Shrinkage]) -> Finding:
     # Each vault of a source reports the loss, and one line is enough.
     lines: dict[tuple[str, str], str] = {}
     for loss in losses:
@@ -149,6 +150,18 @@ def _finding(group: str, point: str, losses: Iterable[Shrinkage]) -> Finding:
         code="shrinkage",
         subject=f"{SHRINKAGE_KEY_PREFIX}{group}/{point}",
         message=join_truncated(list(lines.values()), _MAX_SHOWN),
-        hint="the earlier backup is kept: restore from it, or accept the change with:"
-        f" drkit status accept smaller/{point}",
+        hint=f"{_way_back(losses)}  # or, if that was intended: drkit status accept smaller/{point}",
     )
+
+
+def _way_back(losses: Sequence[Shrinkage]) -> str:
+    """Return the command that brings back the lost data. Without any, it shows what else was lost."""
+    last_good = {loss.source: loss.last_good for loss in losses if content_of(loss.source)}
+    if not last_good:
+        return f"drkit backups diff {losses[0].last_good}"
+
+    points = set(last_good.values())
+    if len(points) == 1:
+        return shlex.join(["drkit", "undo", *last_good, "--point", *points])
+
+    return shlex.join(["drkit", "undo", *last_good, *(f"--take={name}={point}" for name, point in last_good.items())])

@@ -12,9 +12,10 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 
+from drkit.backup.linked_repositories import ensure_linked_repository
 from drkit.backup.source_retries import source_backoff
 from drkit.backup.vault_space import VaultSpace
 from drkit.common import process, stall_timer
@@ -30,6 +31,8 @@ from drkit.sources.interfaces.linked_source import LinkedSource, Transfer, Trans
 from drkit.sources.interfaces.source import DispensableSource, Source, UnavailableSource
 from drkit.vault.connection_budget import OPEN_SLOTS
 from drkit.vault.local_state import acquire_vault_lock, missing_repository_error, written_repositories
+from drkit.vault.points.catalog import build_catalog, list_vault
+from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 _TRANSFERS_PER_MACHINE = 2
@@ -80,7 +83,7 @@ class Transfers:
         self.futures: list[Future[None]] = []
         self._results: dict[tuple[str, str], Source] = {}
 
-        self._existing_vaults: set[str] = set()
+        self._points: dict[str, Sequence[Point]] = {}
 
         self._lookups = threading.Semaphore(_LOOKUPS)
         self._turns = threading.Semaphore(len(OPEN_SLOTS))
@@ -173,6 +176,12 @@ class Transfers:
         with phase, process.thread_pool(max(1, len(sources)), "transfer") as pool:
             for wave in (first, second):
                 list(pool.map(store_again, wave))
+
+    def add_gap(self, name: str, gap: str, text: str) -> None:
+        """Record what a transferred source does not cover, in each of its vaults."""
+        for (source, vault), result in self.results().items():
+            if source == name and isinstance(result, TransferredSource):
+                self._results[source, vault] = replace(result, transfer=result.transfer.with_gap(gap, text))
 
     def fail(self, names: Collection[str], error: DrkitError) -> None:
         """Let these sources fail wherever they are stored so far."""
@@ -275,19 +284,20 @@ class Transfers:
             yield
 
     def _create_repository(self, vault_name: str, repository: str) -> None:
-        """Create a linked repository, but only beside an existing vault. A missing one may mean an unmounted disk."""
+        """Create a linked repository unless it exists, but only beside an existing vault that does not need it."""
         vault = self._site.vaults[vault_name]
-        if vault_name not in self._existing_vaults:
+
+        # A disk of this machine may be unmounted during a long backup, so it is listed each time.
+        is_local = not self._site.config.vaults[vault_name].url.startswith("ssh://")
+        if is_local or vault_name not in self._points:
             try:
-                vault.archives()
+                listing = list_vault(self._site.slug, vault)
             except NoRepository as error:
                 raise missing_repository_error(vault, error) from error
 
-        # A disk of this machine may be unmounted during a long backup, so it is checked each time.
-        if self._site.config.vaults[vault_name].url.startswith("ssh://"):
-            self._existing_vaults.add(vault_name)
+            self._points[vault_name] = build_catalog(self._site.slug, [listing], self._site.verifier).points
 
-        vault.linked(repository).create()
+        ensure_linked_repository(self._site, vault_name, repository, self._points[vault_name])
 
 
 @contextmanager

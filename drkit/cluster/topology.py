@@ -92,6 +92,8 @@ class RecordedHost(TypedDict, total=False):
     exports: list[RecordedExport]
     tailnet_addresses: list[str]
     """Its addresses at Tailscale."""
+    firewalls: list[str]
+    """Those that start with the machine, such as ``ufw``."""
     listeners: list[RecordedListener]
 
 

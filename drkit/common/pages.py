@@ -48,6 +48,7 @@ class PageFrame(NamedTuple):
         activity: what the page is waiting for, if anything.
         problems: errors to show above the content, such as a failure to read the facts.
         is_updating: whether the browser should request the page again.
+        recorded_at: when the demo ran, if the console shows its recording.
     """
 
     cluster: str
@@ -60,6 +61,7 @@ class PageFrame(NamedTuple):
     problems: tuple[Finding, ...]
     is_updating: bool
     banners: tuple[Banner, ...] = ()
+    recorded_at: datetime | None = None
 
     @property
     def fresh_seconds(self) -> int | None:

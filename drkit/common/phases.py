@@ -13,11 +13,13 @@ from typing import Self
 
 from drkit.common.clock import Clock, SystemClock
 from drkit.common.progress import Reporter, Task
-from drkit.common.text_format import format_duration
+from drkit.common.text_format import format_duration, printable, shorten
+from drkit.common.waiting import present_reason
 
 _FIRST_REMINDER_SECONDS = 20.0
 _LONGEST_SILENCE_SECONDS = 600.0
 _POLL_SECONDS = 1.0
+_MAX_REASON_CHARACTERS = 300
 
 
 class Reminders:
@@ -39,13 +41,14 @@ class Reminders:
         self._silence = _FIRST_REMINDER_SECONDS
 
     def remind(self, running: Sequence[str]) -> None:
-        """Name the first of the running steps, if that is due."""
+        """Name the first of the running steps, and the reason of a wait, if that is due."""
         if not running or self._clock.monotonic() - self._reported_at < self._silence:
             return
 
         oldest, *others = running
         suffix = f", and for {len(others)} more" if others else ""
-        self.note(f"waiting for {oldest}{suffix}")
+        reason = printable(shorten(present_reason(), _MAX_REASON_CHARACTERS))
+        self.note(f"waiting for {oldest}{suffix}" + (f" (pending: {reason})" if reason else ""))
         self._silence = min(2 * self._silence, _LONGEST_SILENCE_SECONDS)
 
 

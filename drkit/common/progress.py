@@ -30,7 +30,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypedDict
 from drkit.common import state
 from drkit.common.clock import Clock, SystemClock, format_timestamp_ms
 from drkit.common.config_option import add_config_option
-from drkit.common.errors import DrkitError, NewerFormat
+from drkit.common.errors import DrkitError
 from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import format_duration, format_size, printable_json, printable_lines, wrap_text
 
@@ -596,7 +596,7 @@ def save_log(heading: str) -> None:
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     file_name = f"{now}-{os.getpid()}.log"
 
-    with suppress(OSError, NewerFormat):
+    with suppress(OSError, DrkitError):
         state.write_durably(state.state_dir() / "logs" / file_name, text)
         for old_log in saved_logs()[:-SAVED_LOGS]:
             old_log.unlink()

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import IO, Literal, TypedDict
 
 from drkit.common import formats
+from drkit.common.errors import ConfigurationError
 from drkit.common.waiting import poll
 
 VERSION_FILE = "version"
@@ -97,6 +98,14 @@ def _xdg_dir(variable: str, default: str) -> Path:
 
 def _ensure_private_dir(path: Path) -> Path:
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    # Only root can write there by mistake. Its files would then stop every later command of the owner.
+    if os.geteuid() == 0 and (owner := path.stat().st_uid) != 0:
+        raise ConfigurationError(
+            f"{path} belongs to another user (uid {owner}), who could not use what root stores",
+            f"run drkit as that user: sudo -u '#{owner}' drkit …",
+        )
+
     return path
 
 

@@ -9,13 +9,16 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Collection, Iterator, Mapping, Sized
 from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from functools import partial
 from operator import not_
 from typing import TypeVar
 
 from drkit.common import process, stall_timer
 from drkit.common.errors import DrkitError
+from drkit.common.text_format import join_truncated
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -26,8 +29,45 @@ _FIRST_INTERVAL = 0.1
 _MAX_INTERVAL = 5.0
 
 _MAX_THREADS = 32
+_MAX_SHOWN = 3
 
 _log = logging.getLogger(__name__)
+
+
+_reasons: dict[object, str] = {}
+"""Why each wait of this process has not ended yet, oldest first."""
+
+
+def present_reason() -> str:
+    """Return why the oldest wait that knows its reason continues, or an empty string."""
+    return next(filter(None, _reasons.copy().values()), "")
+
+
+@contextmanager
+def _showing_reason() -> Iterator[Callable[[str], None]]:
+    wait_id = object()
+    try:
+        yield partial(_reasons.__setitem__, wait_id)
+    finally:
+        _reasons.pop(wait_id, None)
+
+
+def _describe_pending(pending: object) -> str:
+    """Return the text of what is pending, if that is a text or consists of names. Other values may hold secrets."""
+    if isinstance(pending, str):
+        return pending
+    if not isinstance(pending, Collection) or not all(map(_is_name, pending)):
+        return ""
+
+    reasons = pending if isinstance(pending, Mapping) else {}
+    lines = [f"{item}: {reasons[item]}" if isinstance(reasons.get(item), str) else str(item) for item in pending]
+    return join_truncated(lines, _MAX_SHOWN)
+
+
+def _is_name(item: object) -> bool:
+    """Accept a text, and a pair of texts such as a ``Ref``."""
+    parts = item if isinstance(item, tuple) else (item,)
+    return all(isinstance(part, str) for part in parts)
 
 
 class NotReady(Exception):
@@ -60,9 +100,11 @@ def wait_for(
             if str(reason) not in logged_reasons:
                 logged_reasons.add(str(reason))
                 _log.info("waiting for %s", _describe(subject, reason))
+            show(_describe(subject, reason))
             return reason
 
-    result = poll(try_once, until=lambda value: not isinstance(value, NotReady), seconds=seconds, interval=interval)
+    with _showing_reason() as show:
+        result = poll(try_once, until=lambda value: not isinstance(value, NotReady), seconds=seconds, interval=interval)
     if isinstance(result, NotReady):
         raise error(f"timed out after {seconds:.0f} s waiting for {_describe(subject, result)}", hint) from result
     return result
@@ -76,20 +118,22 @@ def poll(read: Callable[[], T], *, until: Callable[[T], object] = bool, seconds:
     """Return the first result of ``read`` that satisfies ``until``, or the last one after ``seconds``.
 
     This is ``wait_for`` for a caller that continues after a timeout. ``read`` is called at least once.
+    With ``until=not_``, it returns what is pending, and that is shown as the reason of the wait.
     """
     deadline = time.monotonic() + seconds
 
-    while True:
-        value = read()
-        if until(value):
-            return value
+    with _showing_reason() as show:
+        while True:
+            value = read()
+            remaining = deadline - time.monotonic()
+            if until(value) or remaining <= 0:
+                return value
 
-        remaining = deadline - time.monotonic()
-        if remaining <= 0:
-            return value
+            if until is not_:
+                show(_describe_pending(value))
 
-        with stall_timer.own_deadline():  # the pause must not count as work that has stalled
-            process.pause(min(interval, remaining))
+            with stall_timer.own_deadline():  # the pause must not count as work that has stalled
+                process.pause(min(interval, remaining))
 
 
 def run_within(seconds: float, tasks: Mapping[K, Callable[[], T]]) -> dict[K, T]:
@@ -133,17 +177,19 @@ def poll_with_backoff(read_pending: Callable[[], C], *, seconds: float, items: i
     deadline = time.monotonic() + seconds
     interval = _FIRST_INTERVAL
 
-    while pending := read_pending():
-        has_changed = items is not None and items != len(pending)
-        if has_changed:
-            deadline = time.monotonic() + seconds
-            interval = _FIRST_INTERVAL
-            items = len(pending)
-        elif time.monotonic() >= deadline:
-            break
+    with _showing_reason() as show:
+        while pending := read_pending():
+            has_changed = items is not None and items != len(pending)
+            if has_changed:
+                deadline = time.monotonic() + seconds
+                interval = _FIRST_INTERVAL
+                items = len(pending)
+            elif time.monotonic() >= deadline:
+                break
 
-        remaining = max(deadline - time.monotonic(), _FIRST_INTERVAL)
-        process.pause(min(interval, remaining))
-        interval = min(2 * interval, _MAX_INTERVAL)
+            show(_describe_pending(pending))
+            remaining = max(deadline - time.monotonic(), _FIRST_INTERVAL)
+            process.pause(min(interval, remaining))
+            interval = min(2 * interval, _MAX_INTERVAL)
 
     return pending

@@ -173,7 +173,7 @@ class RetentionPolicy(Model):
     """The number of days whose newest backup is kept."""
     weekly: int = Field(default=4, ge=0)
     """The number of weeks whose newest backup is kept."""
-    monthly: int = Field(default=0, ge=0)
+    monthly: int = Field(default=6, ge=0)
     """The number of months whose newest backup is kept."""
 
     @field_validator("within")

@@ -85,6 +85,11 @@ def list_other_setups(file: Path) -> list[NameOwner]:
     return setups
 
 
+def has_other_owner(file: Path) -> bool:
+    """Return whether another configuration owns a name on this machine, even if a typo keeps it from loading."""
+    return any(other.exists() for other in _owners_file().read().values() if other != file.resolve())
+
+
 def find_neighbor(file: Path) -> Path | None:
     """Return another configuration that has a vault's passphrase in the directory of ``file``."""
     directory = file.resolve().parent

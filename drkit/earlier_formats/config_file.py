@@ -178,7 +178,7 @@ def _retention(document: Document) -> Iterator[Change]:
             yield Change((*key, "within"), f"{days}d")
 
         months = keep.get("yearly", 0) * 12
-        if months > keep.get("monthly", 0):
+        if months > keep.get("monthly", defaults.monthly):
             yield Change((*key, "monthly"), months)
 
         has_period = months or any(keep.get(rule, getattr(defaults, rule)) for rule in ("daily", "weekly", "monthly"))

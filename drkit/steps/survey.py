@@ -28,8 +28,8 @@ class FoundData(Value):
     """The node whose directory the application uses. Empty if it is not known, and for a network volume."""
     has_no_directory: bool = False
     """The claim and its PersistentVolume exist, but their directory on that node does not."""
-    has_named_paths: bool = False
-    """Whether one of the files or directories that the request names exists."""
+    named_paths: tuple[str, ...] = ()
+    """The files and directories that the request names, and that may exist."""
     other_writers: tuple[Ref, ...] = ()
     """The workloads that write to the same files through another volume, each as its namespace and ``KIND/NAME``."""
     inner_volumes: tuple[str, ...] = ()

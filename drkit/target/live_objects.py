@@ -6,18 +6,26 @@ The user may run ``drkit undo`` right after ``kubectl delete namespace``, while 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterable, Mapping
 from functools import cache, partial
+from operator import not_
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
+from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists, list_if_served
+from drkit.cluster.kube.resources import PODS
 from drkit.common.errors import PreflightFailed, RestoreFailed
-from drkit.common.waiting import NotReady, wait_for
+from drkit.common.text_format import join_truncated
+from drkit.common.waiting import poll
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.target.admin_api import AdminApi, admin_api
 
-_DELETION_SECONDS = 180.0
+_POD_SECONDS = 180.0
+_FINALIZER_SECONDS = 30.0
+"""The time for the other objects, once the pods have stopped. A controller that is alive needs a few seconds."""
+_HAS_FINALIZER = "has the finalizer"
+_MAX_SHOWN = 5
 
 
 class AlsoNeeded(PreflightFailed):
@@ -87,7 +95,7 @@ def wait_for_deletions(call: StepCall) -> None:
     """Wait until no namespace of the plan is being deleted. Until then, the API server refuses its objects.
 
     Raises:
-        RestoreFailed: the deletion of a namespace takes more than three minutes.
+        RestoreFailed: a pod does not stop, or a finalizer keeps an object.
     """
     api = admin_api(call)
 
@@ -95,32 +103,53 @@ def wait_for_deletions(call: StepCall) -> None:
         if not _is_terminating(_read_namespace(api, name)):
             continue
 
-        call.context.reporter.note(f"namespace {name} is being deleted; waiting up to three minutes for that")
-        wait_for(
-            f"the deletion of namespace {name}",
-            partial(_check_deleted, api, name),
-            seconds=_DELETION_SECONDS,
-            error=RestoreFailed,
-            hint="wait for the controller of each finalizer; if that is gone, remove the finalizer with kubectl edit",
-        )
+        call.context.reporter.note(f"namespace {name} is being deleted; waiting for that")
+
+        # Since Kubernetes 1.33, the pods are deleted first.
+        remains = poll(partial(_list_remains, api, name, [PODS]), until=not_, seconds=_POD_SECONDS)
+        if not remains:
+            remains = poll(partial(_list_obstacles, api, name), until=not_, seconds=_FINALIZER_SECONDS)
+
+        if remains:
+            raise _blocked_error(name, remains)
 
 
-def _check_deleted(api: KubeApi, name: str) -> None:
+def _list_obstacles(api: KubeApi, name: str) -> dict[str, str]:
+    """Return what keeps a namespace from being deleted, with the reasons; nothing once it is gone."""
     namespace = _read_namespace(api, name)
-    if _is_terminating(namespace):
-        raise NotReady("; ".join(_describe_remains(api, name, namespace)))
+    if not _is_terminating(namespace):
+        return {}
+
+    # The conditions name the kinds: "Some resources are remaining: queues.example.org has 1 resource instances".
+    conditions = [item for item in fields.items(namespace, "status", "conditions") if item["status"] == "True"]
+    report = "; ".join(fields.text(condition, "message") for condition in conditions)
+    named = {word.removesuffix(".") for word in report.split()}
+
+    kinds = [kind for kind in api.discover().resources if kind.namespaced and kind.full_name in named] if named else []
+    return _list_remains(api, name, kinds) or {"its deletion": report or "has not finished"}
 
 
-def _describe_remains(api: KubeApi, name: str, namespace: Object | None) -> Iterator[str]:
-    """Since Kubernetes 1.33, the pods are deleted first, and the namespace's conditions may say nothing of them."""
-    for pod in list_if_served(api, f"/api/v1/namespaces/{name}/pods"):
-        finalizers = ", ".join(pod["metadata"].get("finalizers", ()))
-        reason = f"has the finalizer {finalizers}" if finalizers else "has not stopped"
-        yield f"pod {fields.name(pod)} {reason}"
+def _list_remains(api: KubeApi, namespace: str, kinds: Iterable[Resource]) -> dict[str, str]:
+    remains = {}
+    for kind in kinds:
+        for obj in list_if_served(api, kind.collection_path(namespace)):
+            finalizers = ", ".join(obj["metadata"].get("finalizers", ()))
+            reason = f"{_HAS_FINALIZER} {finalizers}" if finalizers else "has not stopped"
+            remains[f"{kind.full_name}/{fields.name(obj)}"] = reason
 
-    for condition in fields.items(namespace, "status", "conditions"):
-        if condition["status"] == "True":
-            yield fields.text(condition, "message")
+    return remains
+
+
+def _blocked_error(namespace: str, remains: Mapping[str, str]) -> RestoreFailed:
+    reasons = join_truncated([f"{name} {reason}" for name, reason in remains.items()], _MAX_SHOWN)
+    hint = "repeat the command once the namespace is gone"
+
+    if held := [name for name, reason in remains.items() if reason.startswith(_HAS_FINALIZER)]:
+        patch = '--patch={"metadata":{"finalizers":null}}'
+        command = shlex.join(["kubectl", "patch", f"--namespace={namespace}", *held, "--type=merge", patch])
+        hint += f"; if the controller of a finalizer no longer exists: {command}"
+
+    return RestoreFailed(f"namespace {namespace} is still being deleted: {reasons}", hint)
 
 
 def _read_namespace(api: KubeApi, name: str) -> Object | None:

@@ -100,6 +100,11 @@ class Vault(Protocol):
         """32 secret bytes that encrypt what this machine caches of the vault's content."""
         ...
 
+    @property
+    def was_used(self) -> bool:
+        """Whether this machine knows that the vault has had a repository."""
+        ...
+
     def linked_name(self, cluster: str, source: str) -> str:
         """Return the name of a source's linked repository. It cannot be guessed without access to the vault."""
         ...

@@ -49,6 +49,7 @@ class FoundItem(Value):
     """The versions of an item, newest first. ``missing_since`` is the first backup without it, unless it is back."""
 
     name: str
+    source: str
     versions: tuple[ItemVersion, ...]
     missing_since: Timestamp | None
 
@@ -91,7 +92,7 @@ def find_items(site: Site, pattern: str, reporter: Reporter) -> FoundItems:
         listings.sort(key=lambda listing: positions[listing.point.id])
 
         names = {name for listing in listings for name in listing.items}
-        found = tuple(_trace_item(name, listings) for name in names)
+        found = tuple(_trace_item(name, backups[0].source.name, listings) for name in names)
         return FoundItems(items=found, not_searched=tuple(search.problems))
 
     items: list[FoundItem] = []
@@ -144,7 +145,7 @@ def _list_absences(
             yield _Listing(point, items={})
 
 
-def _trace_item(name: str, listings: Sequence[_Listing]) -> FoundItem:
+def _trace_item(name: str, source: str, listings: Sequence[_Listing]) -> FoundItem:
     """Return the history of an item, given the listings of its source, newest first."""
     conclusive = [listing for listing in listings if listing.is_complete or name in listing.items]
 
@@ -162,7 +163,7 @@ def _trace_item(name: str, listings: Sequence[_Listing]) -> FoundItem:
         elif not versions:  # the item is absent in this period, and no newer backup has it
             missing_since = oldest.created
 
-    return FoundItem(name=name, versions=tuple(versions), missing_since=missing_since)
+    return FoundItem(name=name, source=source, versions=tuple(versions), missing_since=missing_since)
 
 
 def _compile(pattern: str) -> Callable[[str], object]:

@@ -29,6 +29,7 @@ from drkit.common.progress import Confirm, Reporter
 from drkit.common.text_format import format_size
 from drkit.common.values import Value
 from drkit.sources.kinds import continuous_archives, expected_sources
+from drkit.steps.recovered_points import remove_recovered_points
 from drkit.steps.restore_summaries import points_in_use
 from drkit.vault.base import Archive
 from drkit.vault.points import archive_names, retention, selection
@@ -116,6 +117,8 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
         decision = _decide(site, clock, reporter, update_state=False)
         return PruneReport(plan=True, vaults=_with_expired(decision))
 
+    remove_unused_recoveries()
+
     with working_space(site, clock, reporter) as space:
         with site.lock_vaults(site.vaults, "drkit backups prune", reporter):
             decision = _decide(site, clock, reporter, update_state=True)
@@ -133,6 +136,11 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
         for name, result in _with_expired(decision).items()
     }
     return PruneReport(plan=False, vaults=results, storages=tuple(space.changes))
+
+
+def remove_unused_recoveries() -> None:
+    """Delete the databases that were recovered for a restore which can no longer be resumed. They are not encrypted."""
+    remove_recovered_points(lambda: points_in_use(datetime.now(UTC) - RESUME_PERIOD))
 
 
 def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: Reporter) -> str:

@@ -46,11 +46,16 @@ def connect_cluster(cluster: ClusterConfig, limits: RequestLimits = DEFAULT_LIMI
     elif cluster.kubeconfig == IN_CLUSTER:
         api = client.connect(kubeconfig.load_in_cluster_access(), limits)
     else:
-        k3s_servers = _require_servers(cluster)
-        nodes = [connect_node(server.name, server.address or server.name, cluster.ssh) for server in k3s_servers]
-        api = connect_over_ssh(nodes, limits)
+        return connect_to_servers(cluster, limits)
 
     return bound_to(cluster, api)
+
+
+def connect_to_servers(cluster: ClusterConfig, limits: RequestLimits) -> HttpApi:
+    """Return a client that tunnels to one of ``cluster.servers``, whatever the kubeconfig is."""
+    k3s_servers = _require_servers(cluster)
+    nodes = [connect_node(server.name, server.address or server.name, cluster.ssh) for server in k3s_servers]
+    return bound_to(cluster, connect_over_ssh(nodes, limits))
 
 
 def bound_to(cluster: ClusterConfig, api: HttpApi) -> HttpApi:

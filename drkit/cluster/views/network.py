@@ -14,6 +14,8 @@ from drkit.cluster.views.base import Items, LabelSelector, ObjectView, Strings, 
 from drkit.cluster.views.pods import PodView
 from drkit.common.values import Ref, Timestamp
 
+_USUAL_HTTP_PORTS = frozenset({80, 3000, 8000, 8080})
+
 
 class ServicePort(View):
     """A port of a Service or of its endpoints."""
@@ -21,6 +23,17 @@ class ServicePort(View):
     port: int = 0
     node_port: int = 0
     """0 if the port is not published on the nodes."""
+    name: str = ""
+    app_protocol: str = ""
+
+    @property
+    def is_for_pages(self) -> bool:
+        """Whether its name, its protocol or else its number says that it serves plain HTTP, and not only metrics."""
+        words = {*self.name.split("-"), self.app_protocol} - {""}
+        if not words:
+            return self.port in _USUAL_HTTP_PORTS
+
+        return bool(words & {"http", "web"}) and "metrics" not in words
 
 
 class ServiceView(ObjectView):

@@ -156,7 +156,13 @@ class LoadDump(Step):
         if self._has_unsaved_data(call, pod, is_new=is_new):
             call.context.shared(SavedState).save([self.source])
 
-        return _load_and_compare(pod, call, retry)
+        loaded = _load_and_compare(pod, call, retry)
+
+        # A rehearsal shows what a restore gives. The gaps are risks of their own in the status.
+        has_started_empty = is_new or plan.mode.is_rebuild
+        if has_started_empty and not plan.policies.isolates_workloads:
+            _report_gaps(call)
+        return loaded
 
     def _has_unsaved_data(self, call: StepCall, pod: WorkloadPod, *, is_new: bool) -> bool:
         """Return whether the server has data to save first. Even a new server may have started on an old volume."""
@@ -236,6 +242,15 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
         was_empty = report.texts("saved") == ["nothing"]
         allow_partial = save != "required" or was_empty
         return _judge_load(pod, call, report.texts("refused"), retry=retry, allow_partial=allow_partial)
+
+
+def _report_gaps(call: StepCall) -> None:
+    details = CommandDetails.of(call.source)
+    may_miss_data = details.incomplete_datasets or not details.lists_all_datasets
+
+    if details.gaps and may_miss_data:
+        retry = f"to use its server's files instead, see: drkit undo {details.workload.namespace} --plan"
+        call.partial(f"a part of {call.source.name}", reason="; ".join(details.gaps.values()), retry=retry)
 
 
 def _overwriting_id(source: str) -> str:

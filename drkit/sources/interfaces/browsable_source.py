@@ -15,7 +15,7 @@ class ItemState(NamedTuple):
     summary: str
     """A few words for the user, such as ``900 rows``."""
     digest: object = None
-    """Any value whose ``repr`` changes only with the item's content, such as a checksum."""
+    """Any value whose ``repr`` changes only with the item's content, such as a checksum. None if there is none."""
 
 
 @runtime_checkable

@@ -56,6 +56,9 @@ class Transfer:
         added: the bytes that were new to the repository.
         details: the source's ``Details``, as a document.
         has_rows: whether it has a database that no dump covers. Its rows may refer to the files of another source.
+        started: when the read began, on the clock of the source's machine.
+        changed_at: when the source was last changed, on the same clock.
+        is_busy: whether it has changed since an earlier transfer in the same backup.
     """
 
     archive: LinkedArchive
@@ -63,11 +66,20 @@ class Transfer:
     added: int
     details: dict[str, Any]
     has_rows: bool = False
+    started: int = 0
+    changed_at: int = 0
+    is_busy: bool = False
 
     def continued_by(self, later: Transfer) -> Transfer:
         """Return the result of a further transfer of the same source, with this one's growth and warnings too."""
         warnings = dict.fromkeys((*self.details.get("warnings", ()), *later.details.get("warnings", ())))
-        return replace(later, added=self.added + later.added, details={**later.details, "warnings": list(warnings)})
+        details = {**later.details, "warnings": list(warnings)}
+
+        return replace(later, added=self.added + later.added, details=details, is_busy=later.changed_at > self.started)
+
+    def with_gap(self, name: str, text: str) -> Transfer:
+        """Return this result with a further entry in ``Details.gaps``."""
+        return replace(self, details={**self.details, "gaps": {**self.details.get("gaps", {}), name: text}})
 
 
 class Pause(Protocol):

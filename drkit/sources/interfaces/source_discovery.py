@@ -26,6 +26,8 @@ class InventoryReport:
     """What a backup records about the cluster's data, besides its sources."""
 
     applications: tuple[Application, ...] = ()
+    namespaces: tuple[str, ...] = ()
+    stopped: tuple[str, ...] = ()
     without_databases: bool = False
     warnings: tuple[str, ...] = ()
     error: str = ""

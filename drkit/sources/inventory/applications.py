@@ -8,12 +8,14 @@ from contextlib import suppress
 from typing import TypeVar
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import is_drkit_object
 from drkit.cluster.sql.connection import Dsn
 from drkit.cluster.workloads.cluster_pods import without_kind
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase
+from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.interfaces.source_discovery import DiscoveryCall, InventoryReport
 from drkit.sources.inventory.exceptions import BACKUP_ANNOTATION
 from drkit.sources.inventory.external_data import PodSettings, find_external_data
@@ -68,11 +70,14 @@ def report_inventory(call: DiscoveryCall, sources: Collection[str]) -> Inventory
         for namespace in sorted({*items, *names, *external, *used})
     )
 
+    namespaces = inventory.storage.namespaces.items()
     has_postgres = any(item.source.startswith("database/") for data in items.values() for item in data)
     has_connection_string = any(isinstance(entry, DsnDatabase) for entry in call.config.databases)
 
     return InventoryReport(
         applications=applications,
+        namespaces=tuple(sorted(name for name, found in namespaces if not is_drkit_object(found))),
+        stopped=tuple(part for server in inventory.record.stopped_servers for part in parts_of_dump(server.source)),
         without_databases=not (has_postgres or has_connection_string),
         warnings=tuple(_find_mistakes(call.config, inventory)),
         error=problem,
@@ -117,9 +122,13 @@ def _configured_dumps(config: Config) -> Iterator[tuple[Ref, str]]:
 
 
 def _find_mistakes(config: Config, inventory: Inventory) -> Iterator[str]:
-    """Yield warnings of exceptions that have no effect. What they name may be deleted, so this fails no backup."""
+    """Yield warnings of servers without a dump, and of exceptions that have no effect. None of them fails a backup."""
     for volume in inventory.volumes:
         yield from volume.options.warnings
+
+    for found in inventory.servers:
+        if found.protection is Protection.NO_DUMP:
+            yield f"{found.server.title} in {found.server.workload} has no dump: {found.reason}"
 
     existing = {*inventory.storage.claims, *(volume.ref for volume in inventory.volumes)}
     for entry in config.volumes:

@@ -4,6 +4,8 @@ A server is asked for its role in each pod of its workload. A dump is tried befo
 that drkit cannot log in to fails no backup: it is named, and its files are backed up. A server that is configured, or
 was dumped before, stays a source whatever it answers. Its failure is then reported.
 
+A server that was dumped before, and is not seen now, is down, stopped or gone: see ``_judge_absent``.
+
 The files of a dumped server are backed up too, as the fallback. A restore that has the dump leaves them out. So a file
 counts as replaced only if its server is the one that is dumped, or a copy of that one.
 """
@@ -70,13 +72,18 @@ class FoundServer:
     reason: str = ""
     hint: str = ""
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether it was dumped before, and its files now take the place of the dump."""
+        return self.protection is Protection.FILES
+
     def describe(self, backed_up: Iterable[Ref]) -> DataItem:
         """Return its item. ``backed_up`` are the volumes whose files are backed up."""
         return DataItem(
             type=self.server.title,
             name=self.server.workload.name,
             protection=self.protection,
-            source=self.server.source,
+            source="" if self.is_stopped else self.server.source,
             parts=parts_of_dump(self.server.source) if self.protection is Protection.DUMP else (),
             fallback=tuple(f"volumes/{volume}" for volume in backed_up if volume in self.server.paths),
             reason=self.reason,
@@ -121,11 +128,10 @@ def find_database_servers(
     running = {candidate.server.key for candidate in candidates}
     earlier = {server.key: server for server in dumped_before}
 
-    absent = [
-        FoundServer(server=server, protection=Protection.DUMP)
-        for server in dumped_before
-        if server.key not in running and _may_come_back(server, storage, processes)
-    ]
+    absent = []
+    for server in dumped_before:
+        if server.key not in running and (verdict := _judge_absent(config, server, storage, volumes, processes)):
+            absent.append(verdict)
 
     taken_names = {server.source for server in dumped_before}
     for candidate in candidates:
@@ -260,18 +266,34 @@ def _locate(server: ServerProcess, mounts: Sequence[_VolumeMount]) -> _Paths:
     return paths
 
 
-def _may_come_back(server: DatabaseServer, storage: ClusterStorage, processes: ServersByContainer) -> bool:
-    """Return whether a server that was not seen is only down or out of sight, instead of removed."""
+def _judge_absent(
+    config: Config,
+    server: DatabaseServer,
+    storage: ClusterStorage,
+    volumes: Iterable[FoundVolume],
+    processes: ServersByContainer,
+) -> FoundServer | None:
+    """Return what a backup does about a server that was not seen, or None if there is evidence that it is gone.
+
+    One that should run is down or out of sight, so its dump is tried, and fails visibly.
+    """
     namespace, name = server.workload
     refs = [Ref(namespace, f"{kind}/{name}") for kind in SERVER_KINDS]
     workloads = [storage.workloads[ref] for ref in refs if ref in storage.workloads]
+
     if all(fields.at(workload, "spec", "replicas") == 0 for workload in workloads):
-        return False
+        backed_up = {volume.ref for volume in volumes if volume.is_backed_up}
+        has_all_files = bool(server.paths) and backed_up.issuperset(server.paths)
+        if has_all_files and not is_configured(config, server):
+            return FoundServer(server=server, protection=Protection.FILES, reason="the server is stopped")
+        return None
 
     mounts = [mount for mount in storage.mounts if mount.workload in refs and mount.container == server.container]
     containers = [Container(mount.pod, mount.container) for mount in mounts]
     runs_something_else = any(container.is_ready and container.key in processes for container in containers)
-    return bool(mounts) and not runs_something_else
+    if mounts and not runs_something_else:
+        return FoundServer(server=server, protection=Protection.DUMP)
+    return None
 
 
 def _probe(config: Config, api: KubeClient, candidate: _Candidate, earlier: DatabaseServer | None) -> FoundServer:

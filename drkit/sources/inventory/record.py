@@ -50,6 +50,8 @@ class InventoryRecord(Value):
 
     servers: tuple[DatabaseServer, ...] = ()
     """The servers that are dumped."""
+    stopped_servers: tuple[DatabaseServer, ...] = ()
+    """Those that are dumped again once they run."""
     volumes: dict[Ref, tuple[str, ...]] = {}
     """The vaults of each volume that is backed up."""
     directories: dict[Ref, LocalDirectory] = {}

@@ -52,6 +52,7 @@ class Inventory:
     def record(self) -> InventoryRecord:
         return InventoryRecord(
             servers=tuple(found.server for found in self.servers if found.protection is Protection.DUMP),
+            stopped_servers=tuple(found.server for found in self.servers if found.is_stopped),
             volumes={volume.ref: tuple(volume.options.vaults) for volume in self.volumes if volume.is_backed_up},
             skipped_clusters=tuple(ref for ref, is_backed_up in self.clusters.items() if not is_backed_up),
             has_no_clusters=not self.clusters,
@@ -62,7 +63,7 @@ class Inventory:
         """Return the paths in a volume that each dump replaces, by the name of the dump."""
         paths: dict[str, list[str]] = defaultdict(list)
         for found in self.servers:
-            if found.server.source and volume in found.server.paths:
+            if found.server.source and volume in found.server.paths and not found.is_stopped:
                 paths[found.server.source] += found.server.paths[volume]
 
         return dict(paths)
@@ -180,7 +181,7 @@ def _take_inventory(call: DiscoveryCall) -> Inventory:
 
     options_of = partial(find_options_for_move if call.includes_skipped else find_options, config)
     volumes = find_volumes(config, storage, find_host_data(storage, nodes), clusters, options_of)
-    servers = find_database_servers(config, api, nodes, storage, volumes, last.servers)
+    servers = find_database_servers(config, api, nodes, storage, volumes, (*last.servers, *last.stopped_servers))
 
     return Inventory(storage=storage, volumes=volumes, servers=servers, clusters=clusters)
 

@@ -13,6 +13,7 @@ from drkit.cluster.k3s import DatastoreType
 from drkit.common.clock import SystemClock
 from drkit.common.findings import Finding
 from drkit.config.model import Config
+from drkit.sources.interfaces.browsable_source import ItemState
 from drkit.sources.interfaces.source import Source
 from drkit.sources.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
@@ -100,6 +101,11 @@ class _MachineFiles(SourceKind[ServerFilesDetails]):
     """The base of the kinds whose source is a tar archive of files from one machine."""
 
     details = ServerFilesDetails
+    content = ""
+    reads_to_list = False
+
+    def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:  # noqa: ARG002 - it is recorded
+        return {f"{entry.name}:{path}": ItemState("", state) for path, state in self.details.of(entry).files.items()}
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.k3s.file_archive import diff_listings, list_archive

@@ -122,7 +122,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
         for name, parts in parts_by_table.items():
             rows = sum(part.rows for part in parts)
             checksums = tuple(part.checksum for part in parts)
-            items[f"{entry.name}:{name}"] = ItemState(f"{rows} rows", checksums)
+            items[f"{entry.name}:{name}"] = ItemState(f"{rows} rows", None if None in checksums else checksums)
 
         return items
 
@@ -184,7 +184,8 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
         from drkit.steps.request import LATEST
 
         is_selected = not request.only or any(selector.startswith(self.name) for selector in request.only)
-        if not (config.wal_databases and request.point == LATEST and is_selected):
+        wants_earlier_rows = bool(request.table) and request.at is None  # the newest state is that of the live table
+        if wants_earlier_rows or not (config.wal_databases and request.point == LATEST and is_selected):
             return ()
 
         from drkit.sources.postgres.restore.point_in_time import RecoverFromWal

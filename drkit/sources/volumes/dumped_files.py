@@ -1,7 +1,8 @@
 """Choose between the two backups of a database server in a pod: its dump, and the files in its volume.
 
 The dump is preferred, because a verification has restored it. The server then starts without its old files, and gets
-the dump. The files are used only if the restore has no dump, or if the user has chosen the volume with ``--take``.
+the dump. The files are used if the restore has no dump, if the user has chosen the volume with ``--take``, or if the
+dump has a gap and the files are consistent.
 
 If later dumps have failed, the files are newer. But they also have the damage that made those dumps fail, so the user
 decides.
@@ -15,6 +16,7 @@ from collections.abc import Collection, Sequence
 from datetime import timedelta
 
 from drkit.sources.dump_parts import parts_of_dump
+from drkit.sources.interfaces.source import Details
 from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, VolumeDetails
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import KEEP_EXISTING
@@ -72,14 +74,35 @@ def choose_dumps_or_files(draft: PlanDraft) -> None:
             draft.withdraw(part.name for part in parts)
         elif all(_has_failed_since(draft, part, volume) for part in parts for volume in volumes):
             _offer_files(draft, dump, volumes)
+        elif gaps := "; ".join(gap for part in parts for gap in Details.of(part).gaps.values()):
+            _close_gaps(draft, dump, gaps, volumes)
+
+
+def _close_gaps(draft: PlanDraft, dump: str, gaps: str, volumes: Sequence[SourceEntry]) -> None:
+    """Use the files, which have what the dump has left out, unless they are older or may be inconsistent."""
+    parts = _selected_parts(draft, dump)
+    are_as_new = all(draft.points[volume.name] >= draft.points[part.name] for part in parts for volume in volumes)
+
+    # A move reads the files once more, and nothing says yet whether the server will be quiet then.
+    are_consistent = not _may_be_torn(volumes) and not draft.policies.moves_live_cluster
+
+    if are_as_new and are_consistent:
+        draft.note(f"{dump} has a gap: {gaps}")
+        draft.withdraw(part.name for part in parts)
+    else:
+        options = options_to_use_files(draft, dump)
+        draft.warn(f"{dump}: {gaps}; to use the files of its server, which may be inconsistent: {options}")
+
+
+def _may_be_torn(volumes: Sequence[SourceEntry]) -> bool:
+    # Several volumes were not read at the same moment.
+    return len(volumes) > 1 or not volumes[0].ok or VolumeDetails.of(volumes[0]).dumped_while_running
 
 
 def _offer_files(draft: PlanDraft, dump: str, volumes: Sequence[SourceEntry]) -> None:
     message = f"{dump} comes from an older dump, because the later ones have failed"
 
-    # Several volumes were not read at the same moment.
-    may_be_torn = len(volumes) > 1 or VolumeDetails.of(volumes[0]).dumped_while_running
-    state = "may be inconsistent" if may_be_torn else "may have the same damage"
+    state = "may be inconsistent" if _may_be_torn(volumes) else "may have the same damage"
     hint = f"to use the newer files of its server, which {state}: {options_to_use_files(draft, dump)}"
 
     if draft.policies.asks_before_older_data:

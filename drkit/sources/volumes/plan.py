@@ -311,7 +311,7 @@ def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, step
     # An undo stops the workloads of a volume, unless it only adds missing files. But an application would go on using
     # a deleted SQLite database that it has open.
     has_database = any(is_within(path, request.paths) for path in VolumeDetails.of(source).sqlite)
-    only_adds_files = bool(request.paths) and not (found.has_named_paths or has_database)
+    only_adds_files = bool(request.paths) and not (found.named_paths or has_database)
     if request.policies.swaps_live_data and not only_adds_files:
         draft.pending.offline_sources.append(source.name)
     if request.volumes == FROM_BACKUP and draft.mode.is_rebuild:

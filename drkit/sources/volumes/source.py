@@ -48,6 +48,7 @@ class StoredVolume(Value):
     Attributes:
         listing: the digest by which the next backup recognizes the volume as unchanged; empty if it cannot.
         started: when the agent began to list the volume, in nanoseconds since 1970 on its node.
+        changed_at: when a file that no dump replaces was last changed, likewise; 0 if the archive is reused.
         growth: if it is not 0, nothing was stored, because the volume has grown by so many bytes.
         added: the bytes that were new to the repository.
         unreadable: the files that are missing from the archive, with the reasons.
@@ -62,6 +63,7 @@ class StoredVolume(Value):
     bytes: int = Field(ge=0)
     growth: int = 0
     started: int = 0
+    changed_at: int = 0
     added: int = 0
     sqlite: list[str] = []
     was_quiet: bool = True
@@ -162,7 +164,7 @@ class ClaimSource(LinkedSource):
             if previous is None and not self.may_fill_vault:
                 _require_room(call, directory)
 
-            stored = self._store(call, directory, previous, warn=warnings.append)
+            stored = self._store(call, directory, previous)
             stored = _heal(call, directory, stored)
             directory.require_mounted()
 
@@ -176,23 +178,20 @@ class ClaimSource(LinkedSource):
             added=stored.added,
             details=details.document(),
             has_rows=bool(stored.sqlite),
+            started=stored.started,
+            changed_at=stored.changed_at,
         )
 
-    def _store(
-        self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
-    ) -> StoredVolume:
-        """Store the files. A missing repository is created."""
+    def _store(self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None) -> StoredVolume:
+        """Store the files. A repository that no backup needs is created."""
         agent = NodeAgent(directory=directory, repository=call.repository)
 
-        if previous is None:
-            call.create_repository()
+        if previous is not None:
+            with suppress(NoRepository):
+                return self._read_until_quiet(call, agent, previous)
 
-        try:
-            return self._read_until_quiet(call, agent, previous)
-        except NoRepository:
-            call.create_repository()
-            warn("its repository was deleted, with all its earlier backups; a new one was created")
-            return self._read_until_quiet(call, agent, previous)
+        call.create_repository()
+        return self._read_until_quiet(call, agent, None)
 
     def _read_until_quiet(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None) -> StoredVolume:
         """Return the last of up to ``_MAX_READS`` archives. ``drkit backups prune`` removes the earlier ones."""

@@ -20,11 +20,24 @@ _MAX_BATCH_BYTES = 256 * 1024**2
 
 
 def verify_databases(call: VerifyCall, paths: Sequence[str]) -> Iterator[Finding]:
-    """Yield an error for each damaged database. Nothing tells an old copy from one that is opened for each request.
+    """Yield an error for each damaged database, except for the old copy of an intact one, which gets a warning.
+
+    No lock tells such a copy from a database that is opened for each request. Only its name does: ``app.db.corrupt``.
 
     Raises:
         PreflightFailed: this machine has no room.
     """
+    damage = dict(_find_damage(call, paths))
+    intact = [path for path in paths if path not in damage]
+
+    for path, error in damage.items():
+        if any(path.startswith(f"{original}.") for original in intact):
+            call.reporter.warn(f"{call.entry.name}: the old copy {path} is damaged, also in the volume itself")
+        else:
+            yield _describe_damage(call.entry.name, path, error)
+
+
+def _find_damage(call: VerifyCall, paths: Sequence[str]) -> Iterator[tuple[str, VerificationFailed]]:
     files = [file for file in list_volume_files(call.vault, call.entry, paths) if not file.is_directory]
     scratch = find_scratch_directory(call.config.staging)
 
@@ -41,7 +54,7 @@ def verify_databases(call: VerifyCall, paths: Sequence[str]) -> Iterator[Finding
                     with stall_timer.own_deadline():
                         check_sqlite(directory / file.name)
                 except VerificationFailed as error:
-                    yield _describe_damage(call.entry.name, printable_name(file.name), error)
+                    yield printable_name(file.name), error
 
 
 def _describe_damage(volume: str, path: str, error: VerificationFailed) -> Finding:

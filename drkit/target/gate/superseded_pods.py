@@ -1,7 +1,8 @@
-"""Removing the pods that still wait at the gate with a template that drkit has replaced.
+"""Removing the pods that do not serve, and whose template drkit has replaced.
 
 A rolling update keeps the old pods until the new ones are ready. So both would start when the gate opens, and the
-version from before an undo could migrate the restored data again.
+version from before an undo could migrate the restored data again. And a StatefulSet never replaces a pod that is not
+ready, so one with a bad image would stay.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ _log = logging.getLogger(__name__)
 
 
 def remove_superseded_pods(api: KubeApi, paths: Sequence[str]) -> None:
-    """Remove the waiting pods of earlier revisions of the Deployments and StatefulSets at these API paths.
+    """Remove the idle pods of earlier revisions of the Deployments and StatefulSets at these API paths.
 
-    Pods on a node are left to the rolling update. A DaemonSet replaces its waiting pods by itself.
+    Pods that serve are left to the rolling update. A DaemonSet replaces its waiting pods by itself.
     """
     workloads = [workload for path in paths if (workload := _read_when_observed(api, path))]
     cluster = ClusterPods(api)
@@ -71,6 +72,7 @@ def _delete_earlier_pods(api: KubeApi, cluster: ClusterPods, stateful_set: Objec
     pods = [pod for pod in cluster.existing() if controller_identity(pod) == object_identity(stateful_set)]
 
     for pod in pods:
-        if not is_on_node(pod) and fields.labels(pod).get("controller-revision-hash") != newest_revision:
+        is_superseded = fields.labels(pod).get("controller-revision-hash") != newest_revision
+        if is_superseded and not fields.has_condition(pod, "Ready"):
             _log.info("deleting pod %s: its template was replaced", fields.qualified_name(pod))
             api.delete(PODS.object_path(*fields.namespaced_name(pod)), uid=pod["metadata"]["uid"])

@@ -157,6 +157,10 @@ class CopiedVault:
     def cache_key(self) -> bytes:
         return self._vault.cache_key
 
+    @property
+    def was_used(self) -> bool:
+        return self._vault.was_used
+
     def archives(self) -> tuple[Archive, ...]:
         """List the vault, and add what it has lost. If an archive has another id in a copy, the copy's id counts."""
         self._in_vault = {archive.name: archive.archive_id for archive in self._list_vault()}

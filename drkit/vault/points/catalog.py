@@ -93,7 +93,7 @@ class Catalog:
             raise self.problems[0]
         if point == "latest":
             return self._latest()
-        if moment := _as_time(point):
+        if moment := as_time(point):
             return self._newest_before(moment)
 
         matches = [candidate for candidate in self.points if candidate.id.startswith(point)]
@@ -160,7 +160,7 @@ class Catalog:
         return replace(self, points=tuple(points))
 
 
-def _as_time(text: str) -> datetime | None:
+def as_time(text: str) -> datetime | None:
     """Return the time that a text names. A mistyped id is no time, although ISO 8601 would allow most of them."""
     if _PART_OF_AN_ID.fullmatch(text):
         return None
@@ -189,11 +189,18 @@ class VaultListings:
     listings: tuple[VaultListing, ...]
     failed: Mapping[str, DrkitError]
     """The errors by the vault's name."""
+    missing: Collection[str] = ()
+    """The vaults without a repository that are known to have had one. Its disk may only be unmounted."""
 
     @property
     def unreachable(self) -> tuple[DrkitError, ...]:
         """The errors of vaults that may have a repository."""
         return tuple(error for error in self.failed.values() if not isinstance(error, NoRepository))
+
+    @property
+    def unread(self) -> tuple[DrkitError, ...]:
+        """The errors of all vaults whose backups the listings miss."""
+        return (*self.unreachable, *(self.failed[name] for name in self.missing))
 
     @property
     def fatal_error(self) -> DrkitError | None:
@@ -213,8 +220,8 @@ class VaultListings:
 def read_catalog(cluster: str, vaults: Mapping[str, Vault], verifier: Verifier) -> Catalog:
     """List all vaults and return the catalog. Here ``cluster`` is the configured name, not the slug.
 
-    A vault without a repository counts as empty. An unreachable vault is added to ``problems`` if another one has
-    archives.
+    A vault that has never had a repository counts as empty. Any other that cannot be listed is added to ``problems``,
+    if another one has archives.
 
     Raises:
         NoRepository: no vault has a repository. A mistyped path must not look like an empty vault.
@@ -226,7 +233,7 @@ def read_catalog(cluster: str, vaults: Mapping[str, Vault], verifier: Verifier) 
         raise listed.fatal_error
 
     catalog = build_catalog(slug, listed.listings, verifier)
-    return replace(catalog, problems=(*listed.unreachable, *catalog.problems))
+    return replace(catalog, problems=(*listed.unread, *catalog.problems))
 
 
 # From listings to points
@@ -406,6 +413,7 @@ def list_vaults(cluster: str, vaults: Mapping[str, Vault]) -> VaultListings:
     """List all vaults in parallel for the cluster with this slug. A vault's error is returned, not raised."""
     listings: list[VaultListing] = []
     failed: dict[str, DrkitError] = {}
+    missing: list[str] = []
 
     with process.thread_pool(len(vaults), "list") as pool:
         futures = {name: pool.submit(list_vault, cluster, vault) for name, vault in vaults.items()}
@@ -417,11 +425,13 @@ def list_vaults(cluster: str, vaults: Mapping[str, Vault]) -> VaultListings:
                 _log.info("treating vault %s as empty: it has no repository", name)
                 listings.append(VaultListing(name, archives=(), comments={}))
                 failed[name] = error
+                if vaults[name].was_used:
+                    missing.append(name)
             except DrkitError as error:
                 _log.info("leaving out vault %s: it cannot be listed (%s)", name, type(error).__name__)
                 failed[name] = error
 
-    return VaultListings(tuple(listings), failed)
+    return VaultListings(tuple(listings), failed, missing)
 
 
 def list_vault(cluster: str, vault: Vault) -> VaultListing:

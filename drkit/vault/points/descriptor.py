@@ -196,6 +196,10 @@ class PointContents(Value):
     warnings: tuple[str, ...] = ()
     applications: tuple[Application, ...] = ()
     """The inventory. A backup of only the databases has none."""
+    namespaces: tuple[str, ...] = ()
+    """Those that the inventory has seen, without drkit's own. Retention notices a deletion by them."""
+    stopped: tuple[str, ...] = ()
+    """The dumps that are absent because their server is stopped, as names for ``is_among``. Volumes have their data."""
     inventory_error: str = ""
     """Why the inventory may miss data."""
     without_databases: bool = False
@@ -212,7 +216,7 @@ class PointContents(Value):
     manual: bool = False
     """The user has run ``drkit backup``. Neither a schedule nor another command has made the point."""
     keep_until: Timestamp | None = None
-    """The end of the time that the user gave with ``--keep``. It replaces the default of 14 days."""
+    """When a point that is ``manual`` or ``before_undo`` expires, if that differs from retention's default."""
     note: str = ""
     """The user's own words about the point."""
     configuration: int = 0
@@ -258,6 +262,8 @@ class Descriptor(PointContents):
             complete=self.complete,
             sources=tuple(source.replace(details={}) for source in self.sources),
             sha256=sha256,
+            namespaces=self.namespaces,
+            stopped=self.stopped,
             without_databases=self.without_databases,
             shrinkage=self.shrinkage,
             follows=self.follows,
@@ -281,6 +287,8 @@ class Summary(Value):
     sources: tuple[SourceEntry, ...]
     sha256: str
     """The checksum (hex) of the descriptor's full text."""
+    namespaces: tuple[str, ...] = ()
+    stopped: tuple[str, ...] = ()
     without_databases: bool = False
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()

@@ -15,21 +15,23 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import NamedTuple
 
 from drkit.common.clock import format_timestamp
 from drkit.common.text_format import format_age, printable
-from drkit.config.sections import SOURCE_GROUPS, RetentionPolicy
+from drkit.config.sections import CLUSTER, SOURCE_GROUPS, RetentionPolicy
+from drkit.vault.points.applications import is_among
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.vault.points.model import Point, failed_tests, regular_points, superseded_points
+from drkit.vault.points.selection import ExpectedSources, is_removed
 
 KEEP_REMOVED_SOURCES = timedelta(days=180)
 _KEEP_MANUAL = timedelta(days=14)
-_KEEP_BEFORE_UNDO = timedelta(days=14)
 _KEEP_REPLACED_CLUSTER = timedelta(days=30)
 _MAX_PARTIAL_BACKUPS = 5
 """The limit for each source. Without one, an error whose text changes with every backup would keep every point."""
+_NAMESPACE = "namespace "
 _END_OF_TIME = datetime.max.replace(tzinfo=UTC)
 
 _PERIOD_FORMATS = {
@@ -66,14 +68,15 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
 
     - the newest complete point and the newest verified point;
     - the last complete backup of each source, or else its last partial one, so that weeks of failures do not cost the
-      last good backup. A removed source, such as a dropped database, is protected for 180 days;
+      last good backup;
+    - the last backup of a deleted database, volume or namespace, for 180 days, also if its name is used again;
     - the partial backups from which a restore completes the newest one;
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
       ``drkit status accept``;
     - the newest backup of a source that has failed its test restore, and the last one that has passed, until a later
       one passes, or for 180 days;
     - the last backup of a cluster that a restore has replaced, for 30 days: the restore may have used an earlier one;
-    - what ``drkit undo`` has saved before overwriting it, for 14 days. Such a point counts for no other rule.
+    - what ``drkit undo`` has saved before overwriting it, for 180 days. Such a point counts for no other rule.
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
@@ -89,6 +92,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
 
     # `drkit backups prune` lists the points in this order. If a point is in several of these, it shows the last reason.
     return {
+        **_around_deletions(backups, vault),
         **_recent(backups, rules, vault),
         **_saved_by_undo(points, vault),
         **_last_of_replaced_clusters(backups, vault),
@@ -161,10 +165,56 @@ def _saved_by_undo(points: Sequence[Point], vault: str) -> Reasons:
     reasons: Reasons = {}
     for point in in_vault:
         age = in_vault[0].created - point.created
-        if point.summary.before_undo and age <= _KEEP_BEFORE_UNDO:
+        until = point.summary.keep_until
+        period = KEEP_REMOVED_SOURCES if until is None else until - point.created
+
+        if point.summary.before_undo and age <= period:
             reasons[point.id] = "saved by an undo"
 
     return reasons
+
+
+def _around_deletions(points: Sequence[Point], vault: str) -> Reasons:
+    """Keep the last point before each deletion, and the last one without the name, which is the evidence for it."""
+    in_vault = [point for point in points if point.entries_in(vault)]
+    names = {point.id: _deletable_names(point, vault) for point in in_vault}
+
+    reasons: Reasons = {}
+    for index, point in enumerate(in_vault):
+        if in_vault[0].created - point.created > KEEP_REMOVED_SOURCES:
+            break
+
+        later = in_vault[:index][::-1]
+        for name in sorted(names[point.id]):
+            without_it = takewhile(lambda other: name not in names[other.id], later)  # noqa: B023 - used at once
+            evidence = [other for other in without_it if _shows_deletion(other, name, point)]
+            if evidence:
+                reasons[point.id] = f"last before {name} was deleted"
+                reasons.setdefault(evidence[-1].id, f"shows that {name} was deleted")
+
+    return reasons
+
+
+def _deletable_names(point: Point, vault: str) -> set[str]:
+    complete = [entry for entry in point.entries_in(vault) if entry.ok]
+    names = {entry.name for entry in complete if entry.traits.removable and not entry.traits.comes_and_goes}
+
+    if any(entry.traits.group == CLUSTER for entry in point.entries_in(vault)):
+        names.update(f"{_NAMESPACE}{namespace}" for namespace in point.summary.namespaces)
+
+    return names
+
+
+def _shows_deletion(later: Point, name: str, earlier: Point) -> bool:
+    if name.startswith(_NAMESPACE):
+        namespaces = later.summary.namespaces
+        return bool(namespaces) and name.removeprefix(_NAMESPACE) not in namespaces
+
+    # Points without a common source are those of different jobs, which have looked at different servers.
+    entries = {entry.name: entry for entry in earlier.summary.sources}
+    is_same_job = any(entry.name in entries for entry in later.summary.sources)
+    is_stopped = is_among(name, later.summary.stopped)
+    return is_same_job and not is_stopped and is_removed(entries[name], [later], ExpectedSources())
 
 
 def _last_of_replaced_clusters(points: Sequence[Point], vault: str) -> Reasons:

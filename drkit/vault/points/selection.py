@@ -22,7 +22,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.config.sections import DATABASES
 from drkit.vault.base import unconfigured_vault_error
-from drkit.vault.points.applications import Application, fallback_of
+from drkit.vault.points.applications import Application, fallback_of, is_among
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.model import Point, regular_points
 
@@ -118,6 +118,7 @@ def select_newest(
 
     scope = _Scope.ALL_POINTS if at is None else _Scope.UP_TO_A_TIME
     chosen = _apply_selectors(available.values(), only, scope, omitted)
+    omitted = [choice for choice in omitted if not _lives_on_in_files(choice, eligible)]
 
     automatic = [choice for choice in chosen if choice not in taken]
     warnings = (
@@ -127,6 +128,12 @@ def select_newest(
         *_removed_source_warnings(omitted),
     )
     return BackupSet(chosen, warnings, tuple(omitted))
+
+
+def _lives_on_in_files(last: SelectedSource, points: Iterable[Point]) -> bool:
+    """Return whether a dump ends because its server was stopped. The newer backups of its volume then take over."""
+    later = (point for point in points if point.created > last.point.created)
+    return any(is_among(last.source.name, point.summary.stopped) for point in later)
 
 
 def _newest_of_each_source(points: Iterable[Point], at: datetime | None) -> dict[str, SelectedSource]:
@@ -437,7 +444,7 @@ def belongs_to(name: str, parent: str) -> bool:
 
 
 def compare_source_names(
-    before: Collection[str] | None, entries: Iterable[SourceEntry]
+    before: Collection[str] | None, entries: Iterable[SourceEntry], stopped: Sequence[str] = ()
 ) -> tuple[list[str], frozenset[str]]:
     """Return a warning about removed sources of the group ``databases``, and the names for the next call.
 
@@ -446,8 +453,9 @@ def compare_source_names(
     Args:
         before: the names from the previous call, or None for the first backup.
         entries: those of the new recovery point.
+        stopped: its field of that name.
     """
-    previous = frozenset(before or ())
+    previous = frozenset(name for name in before or () if not is_among(name, stopped))
     discovered = [entry for entry in entries if entry.traits.group == DATABASES]
     if not discovered:
         return [], previous

@@ -131,6 +131,21 @@ def test_each_source_is_compared_with_its_own_previous_backup(world: EveryKind) 
     assert history(world, "invoice") == {INVOICE: ["missing", first]}
 
 
+def test_diff_says_what_it_has_not_compared(world: EveryKind) -> None:
+    first = world.back_up().descriptor.id
+    (world.volume / "invoice").unlink()
+    world.back_up()
+    only_database = world.back_up(world.sources("database/shop")).descriptor.id
+
+    with_newest = diff_points(world.site, first, "latest", PlainReporter())
+    assert "file invoice" in [change.item for change in with_newest.changes]
+
+    printed = CliRunner().invoke(app, ["backups", "diff", first, only_database]).stdout.splitlines()
+    assert "not compared: database/shop: its rows were only counted" in printed
+    assert printed[-2].endswith("only one of the backups has looked for that")
+    assert printed[-1] == "no difference in what could be compared"
+
+
 def test_diff_names_the_files_of_a_volume(world: EveryKind) -> None:
     source = INVOICE.partition(":")[0]
     directory = world.volume

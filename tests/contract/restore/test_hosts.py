@@ -86,6 +86,13 @@ def test_network_mount_and_unknown_host_are_manual_steps(tmp_path: Path) -> None
     assert not plan(host_handled=["/mnt/my media", "k3s-w2"]).manual_steps
 
 
+@pytest.mark.parametrize(("enabled", "steps"), [("yes", ["set up the firewall ufw as on k3s-w1"]), ("no", [])])
+def test_firewall_of_the_node_is_a_manual_step(tmp_path: Path, enabled: str, steps: list[str]) -> None:
+    plan = back_up(tmp_path, {"/etc/ufw/ufw.conf": f"ENABLED={enabled}\n"})
+
+    assert [step.message for step in plan().manual_steps] == steps
+
+
 def test_firewall_without_the_ssh_port_is_no_manual_step(tmp_path: Path) -> None:
     server = {"id": 1, "name": "k3s-w1", "public_net": {"ipv4": {"ip": "192.0.2.1"}}}
     rule = {"direction": "in", "protocol": "tcp", "port": "2220", "source_ips": ["0.0.0.0/0"]}

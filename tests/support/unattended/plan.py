@@ -41,7 +41,7 @@ class Day:
 def plan_days() -> list[Day]:
     """Return one event of each kind, in as few days as possible."""
     last_edit = {
-        "vaults.cluster.keep": {"within": 0, "daily": 1, "weekly": 0},
+        "vaults.cluster.keep": {"within": 0, "daily": 1, "weekly": 0, "monthly": 0},
         "schedule.verify": ScheduleConfig().verify,
     }
 

@@ -43,6 +43,7 @@ class MemoryVault:
         self.name = name
         self.identity = f"memory-{name}"
         self.cache_key = hashlib.sha256(name.encode()).digest()
+        self.was_used = False
         self._entries: dict[str, _Entry] | None = None
 
     def linked_name(self, cluster: str, source: str) -> str:

@@ -109,7 +109,7 @@ def test_newer_file_asks_for_an_upgrade_and_not_for_edits(file):
     [
         ({"hourly": 4}, {"within": 3 * DAY}),
         ({"hourly": 48}, {"within": 12 * DAY}),  # there are four backups in a day
-        ({"hourly": 2, "daily": 0, "weekly": 0, "within": 0}, {"within": DAY, "daily": 1}),
+        ({"hourly": 2, "daily": 0, "weekly": 0, "monthly": 0, "within": 0}, {"within": DAY, "daily": 1}),
         ({"manual": "7d"}, {"within": 3 * DAY}),
         ({"manual": "90d"}, {"within": 90 * DAY}),
         ({"yearly": 2, "monthly": 6}, {"monthly": 24}),

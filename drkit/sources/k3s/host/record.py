@@ -47,6 +47,8 @@ sed -n -e 's|^[[:space:]]*"\(/[^"]*\)".*|\1|p;t' -e 's|^[[:space:]]*\(/[^[:space
 next
 timeout 10 tailscale ip 2>/dev/null
 next
+grep -qs '^ENABLED=yes' /etc/ufw/ufw.conf && echo ufw
+next
 [ -d /run/systemd/system ] || exit 0
 sockets=$(ss --no-header --listening --tcp --numeric --processes) || exit 1
 echo "$sockets" | while read -r _ _ _ address _ users; do
@@ -61,6 +63,8 @@ _NETWORK_FILE_SYSTEM = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|davfs|virtiof
 _POOL_SIGNATURES = frozenset({"ceph_bluestore", "LVM2_member", "zfs_member"})
 """What blkid calls a device that a storage system divides itself."""
 _ZFS = "zfs"
+_FIREWALL_UNITS = ("firewalld.service", "nftables.service", "netfilter-persistent.service")
+"""The unit of ufw is enabled on every Ubuntu, so only its settings tell whether it filters."""
 _MAX_ENTRIES = 500
 """The limit of each list. A compromised node must not be able to inflate the topology, which all nodes share."""
 
@@ -89,7 +93,8 @@ def inspect_host(node: Node, ssh: SshConfig) -> RecordedHost:
 
 
 def _parse(output: str, ssh: SshConfig) -> RecordedHost:
-    devices, mount_table, fstab, mount_units, units, clients, exports, tailnet, sockets = output.split("\0")
+    sections = output.split("\0")
+    devices, mount_table, fstab, mount_units, units, clients, exports, tailnet, firewalls, sockets = sections
 
     disks = [device for device in json.loads(devices)["blockdevices"] if device["type"] == "disk"]
     mounted = _mounts_by_path(mount_table)
@@ -109,6 +114,7 @@ def _parse(output: str, ssh: SshConfig) -> RecordedHost:
         storage_clients=clients.split()[:_MAX_ENTRIES],
         exports=[_parse_export(line) for line in exports.splitlines()[:_MAX_ENTRIES]],
         tailnet_addresses=tailnet.split()[:_MAX_ENTRIES],
+        firewalls=[*firewalls.split(), *(unit for unit in _FIREWALL_UNITS if unit in units.split())][:_MAX_ENTRIES],
         listeners=_parse_listeners(sockets.splitlines()[:_MAX_ENTRIES]),
     )
 

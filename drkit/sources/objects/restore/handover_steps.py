@@ -7,6 +7,7 @@ manages. ``AwaitWorkloadReplicas`` checks after a rebuild that the workloads are
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import not_
 from typing import Final
 
 from drkit.cluster.kube import fields
@@ -76,7 +77,7 @@ class AwaitWorkloadReplicas(Step):
         replicated = _find_replicated(objects)
         shortfalls = poll(
             lambda: _find_shortfalls(api, replicated),
-            until=lambda remaining: not remaining,
+            until=not_,
             seconds=_REPLICAS_SECONDS,
         )
         if shortfalls:

@@ -307,8 +307,9 @@ def choose_recovery(
     if refusal := _refuse_changes(history, reached, chosen_dump):
         losses.append(refusal)
 
+    # Without a requested time, the source has never archived anything, and its dump is the newest state there is.
     requested = at or history.last_seen
-    if requested is None or reached < requested:
+    if requested and reached < requested:
         losses.append(_refuse_shortfall(history, at, reached, chosen_dump))
 
     if windows:

@@ -114,6 +114,7 @@ def back_up(
 
         after = Listing(Walk(controller, exclude), since=started)
         all_changes = find_changes(before, after)
+        changed_at = _last_change(before, dumped)
 
     copied_files = sqlite.copied | logs_of(list(sqlite.copied))
     in_dumped = all_changes.select(lambda path: path not in copied_files and is_below(path, dumped))
@@ -141,6 +142,7 @@ def back_up(
         "archive": archive,
         "archive_id": created.archive_id,
         "started": started,
+        "changed_at": changed_at,
         "added": created.added_bytes,
         "listing": after.digest if is_reusable else "",
         **_count_stored(after, sqlite),
@@ -162,6 +164,12 @@ def _has_only(listing: Listing, paths: Sequence[str]) -> bool:
         return directory == "." or any(path.startswith(f"{directory}/") for path in paths)
 
     return all(is_below(entry.path, paths) or leads_to_them(entry.path) for entry in listing.states())
+
+
+def _last_change(listing: Listing, dumped: Sequence[str]) -> int:
+    if not dumped:
+        return listing.changed_at
+    return max((entry.ctime for entry in listing.states() if not is_below(entry.path, dumped)), default=0)
 
 
 def _borg_options(listing: Listing, exclude: Sequence[str], compression: str) -> list[str]:

@@ -241,12 +241,26 @@ def test_point_is_not_kept_for_its_sources_in_another_vault() -> None:
         assert set(retention.points_to_keep([newer, old], only_periods(daily=1, weekly=0), vault)) == {newer.id}
 
 
-def test_seven_days_and_four_weeks_are_kept_by_default() -> None:
-    points = [point(NOON - timedelta(hours=6 * number), tail=f"{number:06x}") for number in range(4 * 60)]
-    retained = retention.points_to_keep(points, only_periods(), "databases")
-    assert list(retained.values()) == [f"daily {number}" for number in range(1, 8)] + [
-        f"weekly {number}" for number in range(1, 5)
-    ]
+def test_seven_days_four_weeks_and_six_months_are_kept_by_default() -> None:
+    points = [point(NOON - timedelta(days=number), tail=f"{number:06x}") for number in range(300)]
+    retained = retention.points_to_keep(points, RetentionPolicy(within=0), "databases")
+
+    counts = {"daily": 7, "weekly": 4, "monthly": 6}
+    assert list(retained.values()) == [f"{rule} {number + 1}" for rule in counts for number in range(counts[rule])]
+
+
+def test_last_backup_before_a_deletion_stays_although_the_name_is_used_again() -> None:
+    def backup(day: int, *names: str) -> Point:
+        return point(NOON + timedelta(days=day), [source(f"database/{name}") for name in names], tail=f"{day:06x}")
+
+    before = backup(0, "a", "old")
+    points = [backup(1, "a"), before]
+    for day in range(2, 200):
+        assert (before in points) is (day <= 181), day
+
+        points.insert(0, backup(day, "a", "old"))
+        kept = retention.points_to_keep(points, only_periods(daily=2, weekly=0), "databases")
+        points = [each for each in points if each.id in kept]
 
 
 def _by_hand(backup: Point, *, keep_days: int | None = None, note: str = "") -> Point:
@@ -258,7 +272,7 @@ def test_every_point_of_three_days_is_kept_beside_the_configured_periods() -> No
     points = _points(list(range(0, 240, 6)))
     by_period = retention.points_to_keep(points, only_periods(daily=5, weekly=0), "databases")
 
-    retained = retention.points_to_keep(points, RetentionPolicy(daily=5, weekly=0), "databases")
+    retained = retention.points_to_keep(points, RetentionPolicy(daily=5, weekly=0, monthly=0), "databases")
 
     assert retained == {backup.id: "within 3 d" for backup in points[:12]} | by_period
 
@@ -275,7 +289,7 @@ def test_every_point_of_three_days_is_kept_beside_the_configured_periods() -> No
 )
 def test_point_made_by_hand_is_kept_until_it_expires(age_days: int, keep_days: int | None, is_kept: bool) -> None:
     newest, old = _points([0, 24 * age_days])
-    rules = RetentionPolicy(daily=1, weekly=0)
+    rules = RetentionPolicy(daily=1, weekly=0, monthly=0)
 
     retained = retention.points_to_keep([newest, _by_hand(old, keep_days=keep_days)], rules, "databases")
 

@@ -235,7 +235,7 @@ def test_point_of_an_undo_is_no_backup_and_expires() -> None:
         return Point(contents.replace(before_undo=before_undo).summarize(), {})
 
     backup = sealed(0.1, "a", "b", before_undo=False)
-    points = [sealed(0, "a", before_undo=True), backup, *(sealed(days, "c", before_undo=True) for days in (13, 15))]
+    points = [sealed(0, "a", before_undo=True), backup, *(sealed(days, "c", before_undo=True) for days in (179, 181))]
     selection = select_newest(points, expected=ExpectedSources())
     assert ([choice.point for choice in selection.chosen], selection.warnings) == ([backup, backup], ())
     kept = points_to_keep(points, only_periods(daily=1), backup.sources[0].vault)

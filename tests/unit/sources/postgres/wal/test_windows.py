@@ -142,6 +142,14 @@ def test_a_dump_is_taken_without_asking_only_if_nothing_is_better(
     assert [reason in loss.message for loss in choice.losses] == [True] * bool(reason)
 
 
+def test_a_source_that_has_never_archived_has_only_its_dump() -> None:
+    dump = DumpChoice(point="P", time=mark(1).time, system="1")
+    history = read_history(WalListing(), "database/shop")
+
+    assert not choose_recovery(history, CONFIG, None, dump).losses
+    assert choose_recovery(history, CONFIG, mark(2).time, dump).losses
+
+
 @pytest.mark.parametrize(("database", "is_offered"), [("shop", True), ("blog", False)])
 @pytest.mark.parametrize("requested_day", [1, 5])
 def test_a_state_is_offered_only_if_it_has_the_database(requested_day: int, database: str, is_offered: bool) -> None:
