@@ -29,7 +29,7 @@ from drkit.cli.common import (
 )
 from drkit.cli.restore_options import FromVaultOption
 from drkit.common.clock import SystemClock, format_timestamp
-from drkit.common.errors import NoSuchPoint, UsageError, WrongKey
+from drkit.common.errors import NoSuchPoint, SourceFailed, UsageError, WrongKey
 from drkit.common.text_format import format_size, printable, printable_message
 
 if TYPE_CHECKING:
@@ -288,8 +288,11 @@ def diff(
     for pair in result.compared:
         print_line(f"{pair.old} → {pair.new}")
 
+    for part in result.not_compared:
+        print_line(f"not compared: {printable_message(part)}")
+
     if not result.changes:
-        print_line("no difference")
+        print_line(result.no_change)
         return
 
     rows = [
@@ -352,6 +355,8 @@ def find(
         for problem in matches.not_searched:
             progress.warn(f"not searched: {problem}")
 
+    if matches.not_searched and not matches.items:
+        raise SourceFailed(f"{pattern} is not in the backups that could be searched", "see the warnings for the others")
     if not matches.items:
         raise NoSuchPoint(f"nothing found for {pattern}", "try a shorter part of the name")
 

@@ -14,7 +14,7 @@ import typer
 
 from drkit.cli.common import ConfigOption, exit_codes_help, handle_errors, print_notice, reporter
 from drkit.cli.download_prompt import offers_downloads
-from drkit.cli.restore_options import PointOption, parse_restore_time
+from drkit.cli.restore_options import PointOption, parse_point_or_time
 from drkit.common.errors import PreflightFailed
 
 if TYPE_CHECKING:
@@ -52,7 +52,8 @@ def psql(
     has_name = bool(arguments) and not arguments[0].startswith("-")
     name = arguments.pop(0) if has_name else ""
 
-    request = RestoreRequest(point=point, at=parse_restore_time(at))
+    point, moment = parse_point_or_time(point, at)
+    request = RestoreRequest(point=point, at=moment)
     site = open_site(config_file, purpose=Purpose.RESTORE)
 
     with ExitStack() as stack:

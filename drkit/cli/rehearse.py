@@ -35,6 +35,7 @@ from drkit.cli.restore_options import (
     PointOption,
     TargetOption,
     parse_mode,
+    parse_point_or_time,
 )
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import UsageError
@@ -109,10 +110,12 @@ def rehearse(
 
     given_seconds = _parse_seconds("--timeout", timeout) if timeout else None
     goal = _parse_seconds("--failover", failover) if failover else None
+    point, moment = parse_point_or_time(point, at="")
     restore = RestoreRequest(
         expires=_parse_expiry(lifetime),
         temporary=not keep,
         point=point,
+        at=moment,
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
         allow_data_loss=allow_data_loss,

@@ -82,11 +82,11 @@ def format_upgrade(report: UpgradeReport, *, verbose: bool) -> Iterator[str]:
 
 
 def _format_probes(verdict: Verdict) -> Iterator[str]:
-    """Yield the longest outage of each probe, and the lost writes."""
+    """Yield the downtime of each probe, and the lost writes."""
     # A probe can have several series. The control probe measures this machine, not the cluster.
     probes = dict.fromkeys(series.probe for series in verdict.series if series.kind != CONTROL)
     for probe in probes:
-        longest = max(series.longest for series in verdict.series if series.probe == probe)
+        longest = max(series.total for series in verdict.series if series.probe == probe)
         if longest:
             yield f"{probe}: down for {longest:.1f} s"
         else:

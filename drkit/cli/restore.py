@@ -63,7 +63,7 @@ from drkit.cli.restore_options import (
     only_target,
     parse_mode,
     parse_namespace_renames,
-    parse_restore_time,
+    parse_point_or_time,
     parse_taken,
 )
 from drkit.common.config_location import config_candidates
@@ -143,12 +143,13 @@ def restore(
     from drkit.restore.engine.request_checks import check_options, check_refill_options, check_repair_options
     from drkit.steps.request import RestoreRequest, parse_paths
 
+    point, moment = parse_point_or_time(point, at)
     request = RestoreRequest(
         target=to,
         only=tuple(only or ()),
         paths=parse_paths(path or ()),
         point=point,
-        at=parse_restore_time(at),
+        at=moment,
         take=parse_taken(take or []),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
@@ -287,10 +288,11 @@ def extract(
     if not names and into is None:
         raise UsageError("expected a name, such as wiki/pages:uploads/a.png", "to extract everything, add --output DIR")
 
+    point, moment = parse_point_or_time(point, at)
     request = RestoreRequest(
         only=tuple(names or ()),
         point=point,
-        at=parse_restore_time(at),
+        at=moment,
         take=parse_taken(take or []),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),

@@ -33,7 +33,7 @@ PointOption = Annotated[
     typer.Option(
         "--point",
         metavar="ID",
-        help="A backup's id, a time, or latest for the newest backup of each part.",
+        help="A backup's id, a time as for --at, or latest for the newest backup of each part.",
     ),
 ]
 AtOption = Annotated[
@@ -163,11 +163,18 @@ def parse_mode(text: str) -> RestoreMode | None:
     return RestoreMode(text) if text else None
 
 
-def parse_restore_time(text: str) -> datetime | None:
-    """Parse ``--at``; None without the option. Unless the user gave the time in UTC, print how it was understood."""
-    if not text:
-        return None
+def parse_point_or_time(point: str, at: str) -> tuple[str, datetime | None]:
+    """Parse ``--point`` and ``--at``. A time means the same in both, and so has the same guards."""
+    from drkit.vault.points.catalog import as_time
 
+    if not at and as_time(point):
+        return "latest", _parse_restore_time(point)
+
+    return point, _parse_restore_time(at) if at else None
+
+
+def _parse_restore_time(text: str) -> datetime:
+    """Unless the user gave the time in UTC, print how it was understood."""
     try:
         moment = parse_user_time(text, SystemClock().now())
     except ValueError as error:

@@ -241,7 +241,7 @@ def adopt_if_due(site: Site, report: RestoreReport) -> RestoreReport:
 
 
 def show_report(report: RestoreReport, *, as_json: bool) -> None:
-    """Print a report, and exit with 3 if something was not restored."""
+    """Print a report, and exit with 3 if something was not restored, or is left without backups."""
     lines = format_report(report, brief=not is_verbose())
     if as_json:
         show_json(report)
@@ -250,5 +250,5 @@ def show_report(report: RestoreReport, *, as_json: bool) -> None:
     else:
         print_lines(lines)
 
-    if report.partial:
+    if report.partial or report.unprotected:
         raise typer.Exit(SourceFailed.exit_code)

@@ -36,7 +36,7 @@ from drkit.cli.restore_options import (
     NoSaveOption,
     PointOption,
     TakeOption,
-    parse_restore_time,
+    parse_point_or_time,
     parse_taken,
 )
 from drkit.common.config_option import add_config_option
@@ -91,9 +91,10 @@ def undo(
     from drkit.vault.borg_command import Purpose
     from drkit.vault.site import open_site
 
+    point, moment = parse_point_or_time(point, at)
     request = RestoreRequest(
         only=tuple(names),
-        at=parse_restore_time(at),
+        at=moment,
         point=point,
         take=parse_taken(take or []),
         from_vault=from_vault,

@@ -134,7 +134,7 @@ def _print_result(plan: UninstallPlan, result: UninstallResult) -> None:
             print_line("if that system is gone for good, or you have cleaned it: drkit uninstall --give-up")
         return
 
-    print_line(f"{printable(plan.config.cluster.name)} is uninstalled; to restore later: drkit restore")
+    print_line(f"drkit is removed from {printable(plan.config.cluster.name)}; to restore later: drkit restore")
     if (restored := plan.file.with_name("restored")).is_dir():
         print_line(printable(f"kept, as it may be your only kubeconfig for the rebuilt cluster: {restored}"))
     if plan.config.schedule.external:

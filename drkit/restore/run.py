@@ -10,6 +10,7 @@ databases existed at the requested time, so the plan is then made and approved a
 from __future__ import annotations
 
 import logging
+from contextlib import ExitStack
 
 from drkit.common.clock import SystemClock
 from drkit.common.errors import PreflightFailed
@@ -105,7 +106,7 @@ def resume(
 
 
 def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
-    """Return what ``restore`` would do. Of the target, only its databases and existing machines are contacted."""
+    """Return what ``restore`` would do. What exists of the target is read, and nothing is changed."""
     preparation = prepare(site, request, RESTORE, reporter)
     return _preview(preparation.backups, preparation.plan)
 
@@ -140,6 +141,11 @@ def _preview(backups: Backups, plan: RestorePlan, *, resuming: bool = False) -> 
         with assessment.collecting():
             assessment.refusals += assess_volumes(backups, plan)
         assessment.refusals += probe_target(backups, plan)
+
+    would_start = not (resuming or assessment.refusals or plan.is_provisional)
+    if would_start:
+        with ExitStack() as stack, assessment.collecting():
+            stack.enter_context(only_adding(backups.context(plan, stack, restore_id="plan")))
 
     # Several checks can run into the same error.
     refusals = {error.message: Finding.from_error(error) for error in assessment.refusals}

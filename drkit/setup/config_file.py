@@ -203,7 +203,7 @@ def _vault_settings(base: str, name: str) -> dict[str, str]:
     settings = {
         f"url: {yaml_scalar(f'{base}/{name}')}": "a Borg repository; the first backup creates it",
         f"passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}": "decrypts the repository",
-        "keep: {within: 3d, daily: 7, weekly: 4}": "which backups `drkit backups prune` keeps",
+        "keep: {within: 3d, daily: 7, weekly: 4, monthly: 6}": "which backups `drkit backups prune` keeps",
     }
 
     if base.startswith("ssh://"):

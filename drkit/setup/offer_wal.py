@@ -6,7 +6,6 @@ archiving cannot work gets a note with the reason, and is probed again by the ne
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -25,8 +24,6 @@ from drkit.sources.postgres.kind import Databases
 from drkit.sources.postgres.pod_databases import PodDatabaseSource
 from drkit.sources.postgres.wal.enable import DEFAULT_LIMIT, SLOT_LIMIT, ArchivingOffer, probe_archiving, set_slot_limit
 
-_log = logging.getLogger(__name__)
-
 
 def offer_wal_archiving(file: Path, ask: Ask, accepted: list[ArchivingOffer]) -> Iterator[Finding]:
     """Ask about each server whose entry does not say ``continuous`` yet. One that fails does not stop the others.
@@ -35,14 +32,15 @@ def offer_wal_archiving(file: Path, ask: Ask, accepted: list[ArchivingOffer]) ->
         accepted: gets the servers for ``start_wal_archiving``. None of them is changed yet.
     """
     config = loader.load_config(file)
-    if not (config.kubernetes or can_run_scheduler(config)):
-        _log.info("offering no WAL archiving: it needs drkit's own scheduler, which will not run here")
-        return
 
     try:
         entries = _find_undecided(start_discovery(config))
     except DrkitError as error:
         yield Finding.from_error(error, WAL).replace(severity=Severity.NOTE)
+        return
+
+    if entries and not (config.kubernetes or can_run_scheduler(config)):
+        yield _only_dumps(DrkitError("that needs drkit's own scheduler", "once that runs: drkit init"))
         return
 
     for entry in entries:

@@ -74,7 +74,7 @@ document.addEventListener("input", (event) => (event.target.dataset.edited = "ye
 document.addEventListener("click", async ({ target }) => {
   if (target.matches("[data-print]")) print();
   if (target.matches("[data-copy]")) {
-    await navigator.clipboard.writeText(document.getElementById(target.dataset.copy).textContent);
+    await navigator.clipboard.writeText(target.dataset.copy);
     target.textContent = "Copied";
   }
 });

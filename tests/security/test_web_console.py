@@ -52,7 +52,7 @@ def application(mailbox: Mailbox) -> Flask:
 
 def logged_in(mailbox: Mailbox) -> FlaskClient:
     client = application(mailbox).test_client()
-    assert client.get(f"/login?token={login.issue_token(mailbox.directory)}").status_code == 303
+    assert client.get(f"/login?token={login.issue_token(mailbox.directory)}").headers["Refresh"] == "0; url=/"
     return client
 
 
@@ -204,7 +204,7 @@ def test_web_process_holds_and_can_read_no_key(site: Site, small_database: str) 
         assert "a readable file" not in read("/runbooks")
 
         second = site.run("web", "--json").json()["url"]
-        assert (second != console.link, urllib3.request("GET", second, redirect=False).status) == (True, 303)
+        assert (second != console.link, urllib3.request("GET", second, redirect=False).status) == (True, 200)
         assert urllib3.request("GET", console.link).status == 401
 
 
@@ -224,7 +224,7 @@ def test_first_visitor_of_a_container_logs_in_with_an_earlier_link(mailbox: Mail
             until(lambda: f":{port:04X} 00000000:0000 0A" in Path("/proc/net/tcp").read_text())
             tokens = (login.issue_token(mailbox.directory), before_the_start)
             urls = (f"http://127.0.0.1:{port}/login?token={token}" for token in tokens)
-            assert [urllib3.request("GET", url, redirect=False, timeout=60).status for url in urls] == [303, 401]
+            assert [urllib3.request("GET", url, redirect=False, timeout=60).status for url in urls] == [200, 401]
         finally:
             server.terminate()
 

@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 
+from drkit.backup.prune.run import remove_unused_recoveries
 from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.state_files import Journal
-from drkit.restore.engine.open_backups import Backups, remove_unused_recoveries
+from drkit.restore.engine.open_backups import Backups
 from drkit.restore.engine.report import RestoreReport, build_report
 from drkit.restore.engine.report_output import prepare_report_page, save_report
 from drkit.restore.engine.waiting_pods import report_waiting_pods

@@ -11,7 +11,7 @@ The newest readable backup of a source is not the best one in these cases:
 The catalog lists the points newest first, and a point's id starts with its time. A *recovered* point is in no vault:
 this restore has just built it from the archived WAL.
 
-The planner calls ``find_avoidable_losses`` for each source, and turns each finding into a warning. The finding also
+The planner calls ``find_avoidable_losses`` for each source, and turns each finding into a warning. A failure also
 stops the restore, unless the source ``is_decided`` or the command does not ask before a loss, as in a rehearsal.
 Losses that the user has confirmed with ``drkit status accept`` give no finding.
 """
@@ -24,12 +24,12 @@ from datetime import datetime, timedelta
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import PreflightFailed
-from drkit.common.findings import Finding
+from drkit.common.findings import Finding, Severity
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.vault.points.archive_names import point_time, sealed_point_ids, slug
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import Shrinkage
-from drkit.vault.points.model import Point, failed_tests, regular_points, superseded_points
+from drkit.vault.points.model import FailedTest, Point, failed_tests, regular_points, superseded_points
 from drkit.vault.points.selection import SelectedSource
 
 _CLOCK_TOLERANCE = timedelta(minutes=1)
@@ -75,11 +75,7 @@ def find_avoidable_losses(
         return
 
     if test := failed_tests(_up_to(choice.point, catalog)).get(name):
-        yield Finding(
-            subject=name,
-            message=f"the backup of {name} from {_time(test.failed.id)} has failed its test, and {outcome}",
-            hint=_hint_for_passed_test(test.passed, anchor),
-        )
+        yield _describe_failed_test(choice, test, outcome, anchor)
 
     if new_point := _last_backup_of_new_cluster(catalog, choice):
         yield Finding(
@@ -104,6 +100,20 @@ def find_avoidable_losses(
             f" its backup of {_time(newer)} ({newer}) is missing or unreadable",
             hint=_hint_for_unreadable(catalog),
         )
+
+
+def _describe_failed_test(choice: SelectedSource, test: FailedTest, outcome: str, anchor: str) -> Finding:
+    name = choice.source.name
+    backup = f"the backup of {name} from {_time(test.failed.id)}"
+    if choice.source.linked is None:
+        message = f"{backup} has failed its test, and {outcome}"
+        return Finding(subject=name, message=message, hint=_hint_for_passed_test(test.passed, anchor))
+
+    # A volume fails its test because of single files. An earlier backup would cost the changes of all others.
+    message = f"a database file in {backup} has failed its test; `drkit verify --deep {test.failed.id}` names it"
+    if test.passed:
+        message += f"; for its intact state: drkit undo {name}:FILE --point {test.passed.id}"
+    return Finding(severity=Severity.WARNING, subject=name, message=message)
 
 
 def _up_to(chosen: Point, catalog: Catalog) -> list[Point]:

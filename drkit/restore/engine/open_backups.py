@@ -15,7 +15,6 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import pairwise
 
-from drkit.backup.prune.run import RESUME_PERIOD
 from drkit.cluster.topology import ClusterTopology
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
@@ -26,10 +25,9 @@ from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
 from drkit.steps.base import RestoreContext, RestorePlan, Step
 from drkit.steps.consent import Consent
 from drkit.steps.executor import PlanExecutor
-from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
+from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, RestoreHistory
-from drkit.steps.restore_summaries import points_in_use
 from drkit.steps.results import DirectoriesEntry, RecoveredPoints, SavedEntry, StepMessage
 from drkit.vault.base import ConfiguredVaults, Vault
 from drkit.vault.copies.copied_vault import report_to
@@ -269,11 +267,6 @@ def import_restorers() -> list[Restorer]:
     import psycopg  # noqa: F401, PLC0415 - slow to import
 
     return [kind.restorer for kind in KINDS.values() if not kind.needs_cluster]
-
-
-def remove_unused_recoveries() -> None:
-    """Delete the recovered points that no running or interrupted restore needs."""
-    remove_recovered_points(lambda: points_in_use(datetime.now(UTC) - RESUME_PERIOD))
 
 
 def other_vault_warnings(config: Config, request: RestoreRequest, selected: Iterable[SelectedSource]) -> list[str]:

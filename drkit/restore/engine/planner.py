@@ -291,7 +291,7 @@ def _judge_choice(backups: Backups, plan: RestorePlan, choice: SelectedSource, *
     findings: list[Finding] = []
     for loss in find_avoidable_losses(backups.catalog, plan.request, choice, anchor=anchor, is_omitted=is_omitted):
         findings += PlanCode.WARNING.findings(loss.message)
-        if must_ask:
+        if must_ask and loss.is_failure:
             findings.append(loss.replace(code=PlanCode.LOSS))
 
     return findings

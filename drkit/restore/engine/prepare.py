@@ -17,9 +17,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
+from drkit.backup.prune.run import remove_unused_recoveries
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.common.progress import Reporter
-from drkit.restore.engine.open_backups import Backups, open_backups, remove_unused_recoveries
+from drkit.restore.engine.open_backups import Backups, open_backups
 from drkit.restore.engine.planner import build_plan, empty_plan, with_recovery
 from drkit.restore.engine.request_checks import check_request
 from drkit.restore.engine.resolve_request import require_items, resolve_request

@@ -28,6 +28,8 @@ from drkit.steps.results import FinalPoint, OldDnsRecord, StepMessage, Unrestore
 from drkit.vault.points.archive_names import slug
 
 _COMPLETED = frozenset({RunStatus.DONE, RunStatus.PARTIAL})
+_PROTECTION = frozenset({"configuration", "backup", "schedule"})
+"""The subjects of those parts of an adoption without which the new cluster gets no backups."""
 
 
 class PlanPreview(RestorePlan):
@@ -142,6 +144,13 @@ class RestoreReport(Value):
     def todo(self) -> list[Finding]:
         """All that remains for the user, most urgent first."""
         return open_tasks((*self.adoption, *self.manual_tasks))
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def unprotected(self) -> str:
+        """Why the new cluster is left without a backup or a schedule; empty if it has both, or needs neither."""
+        failures = [finding for finding in self.adoption if finding.is_failure and finding.subject in _PROTECTION]
+        return failures[0].message if failures else ""
 
     @computed_field  # type: ignore[prop-decorator]
     @property

@@ -23,8 +23,10 @@ from drkit.common.text_format import (
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
 from drkit.config.sections import LIVE_TARGET
+from drkit.restore.engine.listing import describe_selection
 from drkit.restore.engine.report import RestoreReport, open_tasks
 from drkit.sources.kinds import content_of, plain_name
+from drkit.steps.policies import Operation
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.points.archive_names import point_time
 
@@ -50,9 +52,15 @@ def prepare_report_page() -> None:
 
 def render_html(report: RestoreReport, frame: PageFrame | None = None) -> str:
     """Return a report as an HTML page. Only the web console passes a ``frame``."""
+    request = report.request
+    title = f"Restore to {report.target}"
+    if request.operation is Operation.UNDO:
+        title = f"Undo of {describe_selection(request.only, request.paths)}"
+
     return render_page(
         _TEMPLATE,
         frame,
+        title=title,
         report=report,
         runs=sorted((*report.steps, *report.aborted), key=lambda run: run.start),
         comparison=_format_comparison(report),
@@ -167,9 +175,12 @@ def format_result(report: RestoreReport) -> str:
 
     action = "restored" if report.target == LIVE_TARGET else f"restored to {report.target}"
     summary = "; ".join((f"{action} in {report.rto_seconds:.1f} s", *_format_origins(report)))
+    result = f"{summary}; {_format_comparison(report)}"
     if report.partial:
-        return f"partially {summary}; items not restored: {len(report.partial)}"
-    return f"{summary}; {_format_comparison(report)}"
+        result = f"partially {summary}; items not restored: {len(report.partial)}"
+
+    reason, _, _ = report.unprotected.partition("\n")
+    return f"{result}; but {printable(reason)}" if reason else result
 
 
 def _format_origins(report: RestoreReport) -> Iterator[str]:

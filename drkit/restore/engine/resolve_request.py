@@ -49,10 +49,17 @@ def _resolve_name(backups: Backups, request: RestoreRequest, text: str, sources:
     if not may_be_database:
         return selector
 
-    needs_database = bool(request.new_name)
-    if not needs_database and _has_backup(backups, request, selector):
-        return selector
-    return resolve_database(text, sources) or selector
+    database = resolve_database(text, sources)
+    if not _has_backup(backups, request, selector):
+        return database or selector
+
+    if request.new_name and database:
+        raise UsageError(
+            f"{text} is both a namespace and a database",
+            f"for a copy of the database, name it as {database.name}\n"
+            f"for one of the namespace: drkit restore --to here --only {text} --namespace {text}={request.new_name}",
+        )
+    return selector
 
 
 def _has_backup(backups: Backups, request: RestoreRequest, selector: ResolvedSelector) -> bool:

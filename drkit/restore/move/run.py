@@ -76,7 +76,7 @@ def _back_up_everything(site: Site, reporter: Reporter) -> str:
     sources = sorted(discover_sources(discovery), key=lambda source: source.name != MANIFESTS_SOURCE)
     inventory = report_inventory(discovery, [source.name for source in sources])
 
-    return store_all(site, sources, reporter, inventory).id
+    return store_all(site, sources, reporter, inventory, is_carried_over=True).id
 
 
 def execute_move(attempt: Attempt, plan: RestorePlan, reporter: Reporter) -> RestoreReport:

@@ -156,6 +156,9 @@ def _not_recreated(draft: PlanDraft, machine: PlannedMachine, file_source: str) 
         if not is_restored:
             yield unit, f"{unit} (port {listener['port']})"
 
+    for firewall in host.get("firewalls", ()):
+        yield firewall, f"the firewall {firewall}"
+
     # An existing machine is measured before the restore. Whether a new system disk has enough room is unknown.
     for step in _mount_steps(draft, machine):
         if isinstance(step, CreateMountPoint) and draft.target.creates_machines:

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from operator import not_
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
@@ -157,7 +158,7 @@ def _find_problems(api: KubeApi, machines: TargetMachines) -> list[str]:
 
             return first_lines(problems, _MAX_LISTED)
 
-        return poll(probe_pending, until=lambda problems: not problems, seconds=READY_SECONDS, interval=_POLL_SECONDS)
+        return poll(probe_pending, until=not_, seconds=READY_SECONDS, interval=_POLL_SECONDS)
 
 
 def _start_pod(api: KubeApi, machines: TargetMachines, machine: str) -> _Prober:

@@ -32,6 +32,7 @@ from drkit.sources.objects.restore.selection import config_selectors, object_sel
 
 _MAX_RELEASE_BYTES: Final = 64 * 1024**2
 _GZIP: Final = 16 + zlib.MAX_WBITS
+_EDITORS: Final = frozenset({"kubectl-edit", "kubectl-patch", "kubectl-replace"})
 _MIN_PART_LENGTH: Final = 6
 """A shorter value of a chart may occur in a random text by chance."""
 
@@ -101,7 +102,7 @@ class GeneratedValues:
         is_from_git = is_declared(live, ("data", key)) or is_declared(live, ("stringData", key))
         is_enforced = is_from_git and not self._new.tolerates_change(live)
 
-        if is_enforced or fields.namespace(live) == "kube-system":
+        if is_enforced or _was_changed_by_hand(live, key) or fields.namespace(live) == "kube-system":
             yield _Sign.DECLARED
         elif record := self._release_record(live):
             yield _Sign.DECLARED if _is_given(old, new, _read_given_values(record)) else _Sign.GENERATED
@@ -132,6 +133,13 @@ def differing_keys(old: Object, live: Object) -> list[str]:
     """Return the keys of a backed-up Secret that the live one has with another value, or not at all."""
     new_data = fields.strings(live, "data")
     return sorted(key for key, value in fields.strings(old, "data").items() if new_data.get(key) != value)
+
+
+def _was_changed_by_hand(secret: Object, key: str) -> bool:
+    """Return whether a person has replaced a value, as after a theft. A script of an installation only creates it."""
+    writes = fields.items(secret, "metadata", "managedFields")
+    edits = [write for write in writes if fields.text(write, "manager") in _EDITORS]
+    return any(fields.at(edit, "fieldsV1", "f:data", f"f:{key}") is not None for edit in edits)
 
 
 def _is_generated(signs: set[_Sign]) -> bool:

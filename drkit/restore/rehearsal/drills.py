@@ -12,13 +12,13 @@ from pathlib import Path
 
 from drkit.availability.audit.failover.drills import FailoverDrills
 from drkit.availability.audit.failover.plan import plan_failover
-from drkit.availability.audit.failover.profiles import choose_profile
 from drkit.availability.audit.failover.rollout import roll_out
 from drkit.availability.drill.refusals import NO_WATCHDOG, NOT_REDUNDANT, UNHEALTHY
 from drkit.availability.drill.report.suite import FAILED, SKIPPED
 from drkit.availability.drill.report.verdict_text import impact_lines
 from drkit.availability.drill.target_cluster import DrillCluster, connect_provider
 from drkit.availability.drill.verdict import EXIT_CODES, INVALID, PASSED
+from drkit.availability.failover_profiles import choose_profile
 from drkit.common import state
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.progress import Reporter

@@ -16,6 +16,7 @@ from drkit.availability.drill.target_cluster import DrillCluster
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_items
 from drkit.cluster.kube.resources import PODS
+from drkit.cluster.views.network import ServiceView
 from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.common.errors import KubeUnreachable, NodeUnreachable
 from drkit.common.progress import Reporter
@@ -192,6 +193,9 @@ class Judge:
         for site, result in self._sites.items():
             host = urlsplit(site.url).hostname or ""
             services = list(services_behind(host, objects)) if result.is_routed else []
+            services += [
+                obj for obj in objects.objects(ServiceView.resource) if site.service == fields.namespaced_name(obj)
+            ]
             yield _with_needs(self._site_check(site), needs.behind(services))
 
         for number, own_check in self._own_checks.items():

@@ -59,7 +59,7 @@ class RehearsalRequest:
     def is_proof(self) -> bool:
         """Whether it restores what ``drkit restore`` would without options."""
         restore = self.restore
-        choices = (restore.mode, restore.from_vault, restore.allow_data_loss)
+        choices = (restore.at, restore.mode, restore.from_vault, restore.allow_data_loss)
         return restore.point == LATEST and not any(choices)
 
 

@@ -6,6 +6,8 @@ address of a Service, the Services of the ingress controller are endpoints too.
 
 Behind a proxy or a load balancer that ends TLS, the backup may know only that proxy's answer, such as its login page.
 The cluster then has to route the name, and answer without a server error.
+
+A tunnel may lead straight to a Service, and only its provider knows to which. Then each web Service has to answer.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from drkit.availability.drill.target_cluster import DrillCluster, InnerEndpoint
 from drkit.cluster.health_urls import SiteAnswer, check_health_url, request_site
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.resources import PODS
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import hetzner_resources
 from drkit.cluster.views.network import IngressView, ServiceView
@@ -30,11 +33,13 @@ from drkit.cluster.workloads.account_permissions import ROUTES_TRAFFIC, accounts
 from drkit.cluster.workloads.cluster_pods import ClusterPods
 from drkit.cluster.workloads.pod_specs import selects
 from drkit.common.text_format import join_host_port
+from drkit.common.values import Ref
 from drkit.common.waiting import run_within
 from drkit.config.health_section import HealthUrl
 from drkit.config.model import Config
 from drkit.restore.engine.rehearsal_record import SYSTEM
 from drkit.restore.rehearsal.production import Production
+from drkit.sources.objects.ready_pods import is_ready
 from drkit.target.providers.hetzner.project import SERVICE_UID_LABEL
 from drkit.target.traffic.model import EntranceKind, PublicName, recorded_traffic
 from drkit.target.traffic.routes import HostRoute
@@ -54,6 +59,7 @@ class PublicSite:
         node_port: the port of the nodes to which a load balancer sends the requests; 0 for that of the URL.
         arrives_at_nodes: no Service may answer in place of the nodes.
         is_approximate: the request cannot be made as production gets it.
+        service: the Service to which the request goes, if a tunnel may lead straight to it.
     """
 
     application: str
@@ -65,6 +71,7 @@ class PublicSite:
     proxy_protocol: bool = False
     arrives_at_nodes: bool = False
     is_approximate: bool = False
+    service: Ref | None = None
 
     @property
     def label(self) -> str:
@@ -74,12 +81,13 @@ class PublicSite:
         return f"{parts.scheme}://{host}{parts.path}"
 
 
-@dataclass
+@dataclass(kw_only=True)
 class SitePlan:
     """The sites to request, and a description of each thing that no request can show."""
 
     sites: list[PublicSite] = field(default_factory=list)
     not_tested: list[str] = field(default_factory=list)
+    has_tunnel_to_service: bool = False
 
 
 class SiteResult(NamedTuple):
@@ -110,7 +118,31 @@ def plan_sites(production: Production, config: Config) -> SitePlan:
         elif not answer and all(check.host != name.name for check in health_urls):
             plan.not_tested.append(f"{name.name}: it gave no HTTP answer at the backup")
 
+    has_unknown_names = bool(traffic.tunnels) and not plan.sites
+    if plan.has_tunnel_to_service or has_unknown_names:
+        plan.sites += _web_services(production)
+
     return plan
+
+
+def _web_services(production: Production) -> Iterator[PublicSite]:
+    """Yield a site for each HTTP port of an application's Service that had a ready pod."""
+    ready_pods = list(filter(is_ready, production.of_kind(PODS)))
+
+    for obj in production.of_kind(ServiceView.resource):
+        service = ServiceView.of(obj)
+        if service.namespace == SYSTEM or not any(selects(obj, pod) for pod in ready_pods):
+            continue
+
+        for port in service.ports:
+            if port.is_for_pages and port.port in service.cluster_ports:
+                yield PublicSite(
+                    application=service.namespace,
+                    url=f"http://{service.name}.{service.namespace}.svc:{port.port}/",
+                    public_status=HTTPStatus.NOT_FOUND,  # an application need not have a front page
+                    is_approximate=True,
+                    service=Ref(service.namespace, service.name),
+                )
 
 
 def _add_site(
@@ -124,6 +156,7 @@ def _add_site(
     has_ingress_route = any(route.path and not route.is_assigned for route in own_routes)
     if is_indirect and not has_ingress_route:
         plan.not_tested.append(f"{name.name}: only the {name.describe_entrances()} leads to it")
+        plan.has_tunnel_to_service |= name.has_tunnel
         return
 
     if own_routes:
@@ -186,8 +219,11 @@ class SiteRequests:
         accounts = accounts_with(ROUTES_TRAFFIC, cluster)
         controllers = [pod for pod in cluster.existing() if service_account(pod) in accounts]
 
+        self._addresses: dict[Ref, str] = {}
         self._services = []
         for service in cluster.objects(ServiceView.resource):
+            self._addresses[Ref(*fields.namespaced_name(service))] = fields.text(service, "spec", "clusterIP")
+
             is_published = fields.text(service, "spec", "type") == "LoadBalancer"
             if is_published or any(selects(service, pod) for pod in controllers):
                 self._services.append(ServiceView.of(service))
@@ -221,6 +257,12 @@ class SiteRequests:
 
     def _endpoints(self, site: PublicSite) -> Iterator[InnerEndpoint]:
         port = _port_of(site.url)
+
+        if site.service:
+            # A network policy lets only a pod's own node in.
+            address = self._addresses.get(site.service)
+            yield from (InnerEndpoint(address, port, node) for node in self._nodes if address)
+            return
 
         for node in self._node_views:
             if node.ips and node.name in self._nodes:

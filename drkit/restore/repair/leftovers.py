@@ -78,7 +78,7 @@ def _save(site: Site, leftover: Leftover, node: Node, reporter: Reporter) -> Lef
         return leftover
 
     now = read_clock(node)
-    point = store_all(site, open_directories(site.config, node, directories), reporter).id
+    point = store_all(site, open_directories(site.config, node, directories), reporter, is_carried_over=False).id
     reporter.note(
         printable(f"the files of {leftover.name} are saved in backup {point}; see: drkit backups show {point}")
     )

@@ -23,6 +23,7 @@ from drkit.restore.engine.resolve_request import backups_of_source
 from drkit.sources.commands.workload_pod import find_workloads
 from drkit.sources.dump_parts import parts_of_dump
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
+from drkit.sources.objects.restore.running_cluster import find_differences
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.steps.base import RestoreContext, Step
 from drkit.target.gate.keeper import is_server_held
@@ -53,6 +54,7 @@ def find_broken_servers(backups: Backups, context: RestoreContext, failed_dumps:
     for server, loads in loads_by_server.items():
         if reason := _find_reason(context, server, loads, failed_dumps):
             volumes = _require_replaceable(backups, context, server, loads, reason)
+            backups.warnings += _offer_smaller_undo(context, server)
             broken |= dict.fromkeys((*volumes, *(load.source for load in loads)), reason)
 
     for cluster, loads in loads_by_cluster.items():
@@ -64,6 +66,18 @@ def find_broken_servers(backups: Backups, context: RestoreContext, failed_dumps:
             broken |= dict.fromkeys((load.source for load in loads), reason)
 
     return broken
+
+
+def _offer_smaller_undo(context: RestoreContext, server: Ref) -> list[str]:
+    """Name the undo of only the workload, if its template is reverted too. A bad image says nothing about the data."""
+    differences = find_differences(context) if server.namespace in context.plan.namespaces else ()
+
+    return [
+        f"if only the image or the settings of {server} are wrong, this keeps its newer data:"
+        f" drkit undo {server.namespace}/{entry.kind.kind.lower()}/{server.name}"
+        for entry, _live, paths in differences
+        if Ref(entry.namespace, entry.name) == server and any(path.startswith("spec.template") for path in paths)
+    ]
 
 
 def _find_reason_of_cluster(

@@ -244,7 +244,7 @@ class _LiveStorage:
         node = self._choose_node(volume)
         directory = self._directory(node, volume.path)
 
-        paths = spellings(self._request.paths)
+        paths = [path for path in self._request.paths if not directory or has_any_path(directory, spellings([path]))]
         inner = self._find_inner_volumes(volume, node)
         warnings = [f"{volume.source} leaves {path} alone: it belongs to {owner}" for path, owner in inner.items()]
 
@@ -257,7 +257,7 @@ class _LiveStorage:
             old_volume=fields.name(volume.stored_on) if volume.is_released else "",
             node=node,
             has_no_directory=has_no_directory,
-            has_named_paths=bool(paths) and (directory is None or has_any_path(directory, paths)),
+            named_paths=tuple(paths),
             other_writers=self._find_other_writers(volume, node, list(inner)),
             inner_volumes=tuple(str(path.relative_to(volume.path)) for path in inner),
             exclude=self._find_exclusions(volume),

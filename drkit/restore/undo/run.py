@@ -38,7 +38,7 @@ from drkit.restore.engine.prepare import (
 )
 from drkit.restore.engine.previous_runs import read_previous
 from drkit.restore.engine.report import RestoreReport
-from drkit.restore.engine.resolve_request import sources_with_items
+from drkit.restore.engine.resolve_request import require_items, sources_with_items
 from drkit.restore.engine.undo_request import is_one_table
 from drkit.restore.engine.way import Way
 from drkit.restore.undo.live_changes import (
@@ -258,6 +258,13 @@ def _with_live_data(backups: Backups, plan: RestorePlan, failed_dumps: Collectio
         return plan
 
     found = find_live_data(backups, plan, failed_dumps)
+
+    # A revert deletes a named file that its backup does not have. A name that is on neither side is a mistake.
+    live_paths = {path for data in found.values() for path in data.named_paths}
+    missing_paths = tuple(path for path in plan.request.paths if path not in live_paths)
+    if plan.survey.is_revert and missing_paths:
+        require_items(backups, plan.request.replace(paths=missing_paths))
+
     return plan_with_recovery(backups, plan.request, plan.survey.replace(data=found)) if found else plan
 
 

@@ -1,6 +1,7 @@
 """How a stake saves live data: in a recovery point of its own, which the journal records."""
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 from drkit.backup.create_point import create_point
 from drkit.cluster.nodes.base import Node
@@ -20,18 +21,31 @@ from drkit.target.admin_api import AdminApi
 from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.site import Site
 
+_KEEP_CARRIED_OVER = timedelta(days=14)
+"""Such data lives on in the cluster. It includes the volumes that are too large for ordinary backups."""
+
 
 class CannotSave(PreflightFailed):
     """Live data that a step would overwrite or abandon could not be stored."""
 
 
 def store_all(
-    site: Site, sources: Sequence[Source], reporter: Reporter, inventory: InventoryReport | None = None
+    site: Site,
+    sources: Sequence[Source],
+    reporter: Reporter,
+    inventory: InventoryReport | None = None,
+    *,
+    is_carried_over: bool,
 ) -> Descriptor:
     """Return a new recovery point that has each of the sources completely, or raise ``CannotSave``."""
+    clock = SystemClock()
+    expiry = clock.now() + _KEEP_CARRIED_OVER if is_carried_over else None
+
     try:
         with stall_timer.own_deadline():
-            outcome = create_point(site, sources, SystemClock(), reporter, inventory=inventory, before_undo=True)
+            outcome = create_point(
+                site, sources, clock, reporter, inventory=inventory, before_undo=True, keep_until=expiry
+            )
     except BackupFailed as error:
         raise CannotSave(f"cannot save the live data: {error.message}", error.hint) from error
 
@@ -89,7 +103,9 @@ def save_sources(
     """
     context = call.context
     assert context.site is not None  # noqa: S101 - only a context that checks a plan has none
-    descriptor = store_all(context.site, sources, context.reporter) if sources else None
+    descriptor = None
+    if sources:
+        descriptor = store_all(context.site, sources, context.reporter, is_carried_over=is_carried_over)
 
     names = tuple(source.name for source in sources)
     saved = SavedEntry(

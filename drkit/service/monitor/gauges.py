@@ -192,7 +192,7 @@ def _set_drill(gauges: _Gauges, drill: DrillFacts) -> None:
     for name, window in drill.windows.items():
         probe = gauges.labelled(probe=name)
         probe.set("drill_window_seconds", window, "How long the probe was allowed to fail.")
-        probe.set("drill_outage_seconds", drill.outages[name], "Longest outage of the probe.")
+        probe.set("drill_outage_seconds", drill.outages[name], "Sum of the probe's outages.")
 
 
 def _set_job(gauges: _Gauges, job: JobFacts) -> None:

@@ -1,4 +1,4 @@
-"""The applications in the status: the rows that show them, and the notes about databases without a dump."""
+"""The applications in the status: the rows that show them, and the notes about databases that end with their pod."""
 
 from __future__ import annotations
 
@@ -38,20 +38,10 @@ def _describe_protection(item: DataItem) -> str:
 
 
 def check_applications(facts: StatusFacts) -> Iterator[Finding]:
-    """Yield a note for each database that cannot be dumped, or that has only its dump when its pod ends.
-
-    One without a dump becomes a risk through its volume, if its files were copied while it was writing them.
-    """
+    """Yield a note for each database that has only its dump when its pod ends."""
     for application in facts.status.applications:
         for item in application.data:
-            server = Ref(application.name, item.name)
-
             if item.protection is Protection.DUMP and item.reason:
+                server = Ref(application.name, item.name)
                 message = f"{item.type} in {server} is dumped, but {item.reason}"
                 yield note(f"ephemeral/{server}", message, "drkit backup  # then mount its claim at that path")
-            elif item.protection is Protection.NO_DUMP:
-                message = f"{item.type} in {server} has no dump, so only its files are backed up: {item.reason}"
-
-                # A hint must be one line that a shell can run, so the advice becomes its comment.
-                advice = f"  # first: {'; '.join(item.hint.splitlines())}" if item.hint else ""
-                yield note(f"no-dump/{server}", message, f"drkit backup{advice}")

@@ -117,8 +117,12 @@ def _is_restorable(facts: StatusFacts, findings: Sequence[Finding]) -> Restorabl
     if doubts:
         return Restorable(answer=Answer.UNKNOWN, detail=doubts[0])
 
-    conditions = [f"but {finding.message}" for finding in check_targets(facts.targets) if finding.is_failure]
-    return Restorable(answer=Answer.YES, detail=conditions[0] if conditions else "")
+    # The data is there, but a rebuild needs a decision, a token or machines first.
+    conditions = [finding.message for finding in check_targets(facts.targets) if finding.is_failure]
+    if conditions:
+        return Restorable(answer=Answer.PARTLY, detail=conditions[0])
+
+    return Restorable(answer=Answer.YES)
 
 
 def add_local_facts(

@@ -82,8 +82,21 @@ def check_coverage(facts: StatusFacts) -> Iterator[Finding]:
                     outside_risk(application.name, item.name), message, item.hint, "on a terminal, it offers a backup"
                 )
 
+    yield from _check_dumps(facts)
+
     for gap in _list_gaps(facts):
         yield _acceptable(gap.name, f"{plain_name(gap.source)}: {gap.text}", "drkit backup", "once that is fixed")
+
+
+def _check_dumps(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each server without a dump. Its files may be torn, or stale as with a Redis that cannot save."""
+    for application in facts.status.applications:
+        for item in application.data:
+            if item.protection is Protection.NO_DUMP:
+                server = f"{application.name}/{item.name}"
+                message = f"{item.type} in {server} has no dump, so only its files are backed up: {item.reason}"
+                advice = f"first: {'; '.join(item.hint.splitlines())}" if item.hint else "once that is fixed"
+                yield _acceptable(f"no-dump/{server}", message, "drkit backup", advice)
 
 
 def _check_volumes(facts: StatusFacts) -> Iterator[Finding]:

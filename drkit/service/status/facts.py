@@ -171,7 +171,7 @@ class RehearsalFacts:
 
 @dataclass(frozen=True)
 class DrillFacts:
-    """The newest drill of a scenario. ``windows`` and the longest ``outages`` are in seconds, by probe."""
+    """The newest drill of a scenario. ``windows`` and the sums of the ``outages`` are in seconds, by probe."""
 
     scenario: str
     outcome: str
@@ -191,7 +191,7 @@ class DrillFacts:
         for series in verdict.series:
             if series.window is not None:
                 windows[series.probe] = series.window
-                outages[series.probe] = max(outages.get(series.probe, 0.0), series.longest)
+                outages[series.probe] = max(outages.get(series.probe, 0.0), series.total)
 
         return cls(
             scenario=verdict.scenario,
@@ -262,6 +262,11 @@ class ClusterHealth:
     @property
     def is_down(self) -> bool:
         return self.answer is Answer.NO
+
+    @property
+    def outage(self) -> str:
+        """What a headline has to say before any verdict on the backups. Empty if no outage is known."""
+        return {Answer.NO: "down", Answer.PARTLY: "partly down"}.get(self.answer, "")
 
 
 @dataclass(frozen=True)

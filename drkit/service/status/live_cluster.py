@@ -6,12 +6,13 @@ import logging
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from typing import NamedTuple
 
 from drkit.cluster import lease
 from drkit.cluster.kube import restorable
 from drkit.cluster.kube.api import KubeApi
-from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.kube.connect import connect_cluster, connect_to_servers
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import list_nodes
 from drkit.cluster.views.nodes import NodeView
@@ -20,6 +21,7 @@ from drkit.common.errors import DrkitError, KubeUnreachable, NodeUnreachable, Ot
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
+from drkit.config.sections import ClusterConfig
 from drkit.restore.gitops.report import list_pauses
 from drkit.service.status.facts import Answer, ClusterHealth
 from drkit.service.status.findings import note, risk
@@ -68,7 +70,9 @@ def read_live_cluster(config: Config, *, with_findings: bool = True) -> LiveClus
         except DrkitError as error:
             health = _health_after(error)
 
-        if health.is_down or not with_findings:
+        if health.is_down:
+            return LiveCluster(_ask_other_servers(config.cluster, api.server) or health)
+        if not with_findings:
             return LiveCluster(health)
 
         return LiveCluster(health, _read_findings(api, config))
@@ -80,6 +84,21 @@ def _health_after(error: DrkitError) -> ClusterHealth:
         return ClusterHealth(Answer.NO, "its API server does not answer", _REPAIR_COMMAND)
 
     return ClusterHealth(Answer.UNKNOWN, error.message, "drkit setup check")
+
+
+def _ask_other_servers(cluster: ClusterConfig, silent_address: str) -> ClusterHealth | None:
+    """Return the health as any k3s server tells it over SSH. A kubeconfig has the address of only one."""
+    if not isinstance(cluster.kubeconfig, Path) or len(cluster.servers) <= 1:
+        return None
+
+    try:
+        with closing(connect_to_servers(cluster, _HEALTH_LIMITS)) as api:
+            detail = _read_health(api).detail
+    except DrkitError as error:
+        _log.info("no other k3s server answers: %s", error.message)
+        return None
+
+    return ClusterHealth(Answer.PARTLY, f"{silent_address} does not answer; {detail}", _REPAIR_COMMAND)
 
 
 def _read_health(api: KubeApi) -> ClusterHealth:

@@ -102,9 +102,7 @@ def check_points(facts: StatusFacts) -> Iterator[Finding]:
             yield risk(f"problem/{digest[:_KEY_DIGEST_LENGTH]}", problem, "drkit verify")
 
     for finding in shrinkage_findings(facts.shrinkage):
-        _, _, point_id = finding.subject.rpartition("/")
-        hint = f"drkit status accept smaller/{point_id}  # or drkit undo NAME"
-        yield finding.replace(severity=Severity.ERROR, hint=hint)
+        yield finding.replace(severity=Severity.ERROR)
 
 
 def _needs_own_finding(problem: str, facts: StatusFacts) -> bool:

@@ -54,6 +54,8 @@ class StatusTable(NamedTuple):
 def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterator[str]:
     """Yield the lines of the terminal report, starting with the verdict. ``brief`` has a line for each application."""
     headline = f"{status.cluster}: {status.verdict.upper()}"
+    if status.health and status.health.outage:
+        headline = f"{status.cluster}: {status.health.outage.upper()}; its backups: {status.verdict.upper()}"
     if status.accepted_risks:
         headline += f" (accepted: {join_truncated(status.accepted_risks, _MAX_PER_KIND)})"
 
@@ -353,21 +355,22 @@ def _drills_table(status: ClusterStatus) -> StatusTable:
             drill.scenario,
             drill.outcome,
             _ago(status, drill.started),
-            *_longest_outage(drill),
+            *_worst_downtime(drill),
         )
         for drill in status.drills
     ]
 
-    headings = ("drill", "last verdict", "when", "longest outage", "window")
-    return StatusTable("Drills", headings, rows, numeric=("longest outage", "window"))
+    headings = ("drill", "last verdict", "when", "downtime", "window")
+    return StatusTable("Drills", headings, rows, numeric=("downtime", "window"))
 
 
-def _longest_outage(drill: DrillFacts) -> tuple[str, str]:
-    """Return the longest outage of any probe, and that probe's window."""
+def _worst_downtime(drill: DrillFacts) -> tuple[str, str]:
+    """Return the downtime and the window of the probe that exceeded it most, or else was down longest."""
     if not drill.outages:
         return "", ""
 
-    probe = max(drill.outages, key=lambda name: drill.outages[name])
+    excess = {name: max(0.0, seconds - drill.windows[name]) for name, seconds in drill.outages.items()}
+    probe = max(drill.outages, key=lambda name: (excess[name], drill.outages[name]))
     return format_duration(drill.outages[probe]), format_duration(drill.windows[probe])
 
 

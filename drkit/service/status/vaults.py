@@ -29,8 +29,8 @@ def read_vault_facts(
     settings = config.vaults.get(name)
 
     failure = listings.failed.get(name)
-    # The first backup creates the repository, so a vault without one is empty, not unreachable.
-    has_no_repository = isinstance(failure, NoRepository)
+    # The first backup creates the repository, so a vault that has never had one is empty, not unreachable.
+    has_no_repository = isinstance(failure, NoRepository) and name not in listings.missing
     error = failure.message if failure else ""
 
     coverage = None

@@ -54,6 +54,7 @@ from drkit.setup.recovery_key import publish_everywhere
 from drkit.setup.start_jobs import start_jobs
 from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
+from drkit.target.providers.plugins import is_disposable
 from drkit.vault.site import Site, open_site
 
 _MIN_LOCK_WAIT_SECONDS = 600.0
@@ -111,10 +112,12 @@ def adopt_after_restore(file: Path, report: RestoreReport, reporter: Reporter) -
             f"{format_result(report)}\nswitching your backups to the new cluster; Ctrl-C does not affect the restore"
         )
         # extend() appends one finding at a time, so those that precede a signal are kept.
-        findings.extend(_run_part(NOT_ADOPTED.subject, adopt, consequence=NOT_ADOPTED.message))
+        findings.extend(_run_part("configuration", adopt, consequence=NOT_ADOPTED.message))
     except KeyboardInterrupt:
         process.stop_all()
-        findings.append(NOT_ADOPTED.replace(message="interrupted: the new cluster is not protected yet"))
+        findings.append(
+            NOT_ADOPTED.replace(subject="backup", message="interrupted: the new cluster is not protected yet")
+        )
 
     return _update_report(report, findings)
 
@@ -158,7 +161,10 @@ class _Adoption:
 
         config = load_config(self._file)
         start_schedule = partial(start_jobs, self._file, self._reporter)
-        yield from _run_part("schedule", start_schedule, consequence="no backup is scheduled")
+        for finding in _run_part("schedule", start_schedule, consequence="no backup is scheduled"):
+            is_expected = finding.is_failure and is_disposable(config.drills.provider)  # it is only for practice
+            yield finding.replace(severity=Severity.WARNING) if is_expected else finding
+
         yield from _run_part("notification", self._test_notification, consequence="a failure would not reach you")
 
         if self._history:

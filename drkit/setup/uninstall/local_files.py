@@ -25,7 +25,7 @@ from drkit.config.model import Config
 from drkit.config.references import find_secret_references, key_file_name
 from drkit.config.secrets import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.config.sections import Secret
-from drkit.config.setup_names import NameOwner, list_other_setups
+from drkit.config.setup_names import NameOwner, has_other_owner, list_other_setups
 from drkit.setup.config_file import SCHEMA_FILE
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, TOKEN_FILE
 from drkit.setup.recovery_key import LOGIN_FILE, check_users_key
@@ -84,6 +84,7 @@ def require_working_key(site: Site, key: RecoveryKey | None, key_file: Path | No
 def delete_local_files(config: Config, file: Path, last: Path) -> None:
     """Delete the keys, records and caches, then the configuration, and then ``last``. Raises ``OSError``."""
     others = list_other_setups(file)
+    is_only_setup = not (others or has_other_owner(file))
     foreign = {path for other in others for path in _setup_files(other.config, other.file)}
 
     for path in _setup_files(config, file) - foreign:
@@ -97,7 +98,7 @@ def delete_local_files(config: Config, file: Path, last: Path) -> None:
     file.unlink()
     last.unlink(missing_ok=True)
 
-    if not others:
+    if is_only_setup:
         for root in roots:
             _delete(root, protected=protected)
 

@@ -22,6 +22,7 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import LIVE_TARGET
+from drkit.restore.engine.assess_plan import find_unfinished_rebuild
 from drkit.restore.engine.listing import list_running_restores
 from drkit.setup.changes import Change, LocalFiles, OpenSshPort, Removal, Service, Stage, list_changes, setup_record
 from drkit.setup.lock import lock_setup
@@ -133,6 +134,7 @@ def uninstall(plan: UninstallPlan, request: UninstallRequest, reporter: Reporter
     Raises:
         WrongKey: the recovery key is not this setup's. Nothing was changed.
         StillAtWork: an undo, a restore or a rehearsal is running on this machine. Nothing was changed.
+        PreflightFailed: an interrupted rebuild still has machines. Nothing was changed.
     """
     _require_no_restore(plan.config)
     record_file = setup_record(plan.config)
@@ -157,6 +159,11 @@ def _require_no_restore(config: Config) -> None:
     # An undo has its lock, but no journal yet, while it saves the data.
     if running_restores(name, [LIVE_TARGET, *config.targets]) or list_running_restores(name):
         raise StillAtWork("nothing was changed: an undo, a restore or a rehearsal is running", "wait for it to finish")
+
+    # Only its journal knows the machines, which may have production's data.
+    for target in config.targets:
+        if refusal := find_unfinished_rebuild(config, target):
+            raise refusal
 
 
 def _remove_from_other_systems(

@@ -145,7 +145,7 @@ def _drill(owner: Owner) -> None:
         owner.demo.save_report(page, "drill.html")
 
         (verdict,) = read_verdicts(page.parent).verdicts
-        outage = max(series.longest for series in verdict.series if series.kind == HTTP)
+        outage = max(series.total for series in verdict.series if series.kind == HTTP)
         lost_writes = sum(len(ledger.lost) for ledger in verdict.ledgers)
         step.result = f"pages failed for {outage:.1f} s, and {lost_writes} writes were lost"
 

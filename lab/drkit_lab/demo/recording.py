@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -23,17 +24,17 @@ from typing import Any
 from drkit.availability.audit.history import read_audit_history
 from drkit.common import process, state
 from drkit.common.config_location import find_config
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.progress import PlainReporter
 from drkit.common.values import from_document, to_document
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.service.console.mailbox import Mailbox
 from drkit.service.console.pages.banners import ProbeCluster
-from drkit.service.console.pages.jobs import ListJobs, StartJobs
-from drkit.service.console.pages.plan import PlanRestore
+from drkit.service.console.pages.jobs import ListJobs, ShowJobLog, StartJobs
+from drkit.service.console.pages.plan import PlannedRestore, PlanRestore
 from drkit.service.console.pages.reports import AuditAnswer, ShowAudit, ShowStatus
-from drkit.service.console.request import ConsoleCall, ConsoleRequest
+from drkit.service.console.request import ConsoleCall, ConsoleRequest, R
 from drkit.service.console.worker import answer_requests
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit_lab.demo.runner import REPORT_DIRECTORY, StepFailed
@@ -43,7 +44,9 @@ HINT = "To see this run in the web console: make console"
 
 _CONFIG = DIRECTORY / "drkit.yaml"
 _ANSWERS = DIRECTORY / "answers"
-_RECORDED_REQUESTS = (ShowStatus(), ProbeCluster(), ListJobs())
+_NO_CLUSTER = PreflightFailed(
+    "this is the recording of a demo, so there is no cluster to ask", "to try this with a cluster: drkit lab shell"
+)
 _RECORDS = ("audits", "drills", "history", "rehearsals", "reports", "restores", "schedule", "verify")
 """The parts of drkit's state to keep. Records about vaults are left out, because the vaults get other addresses."""
 
@@ -98,9 +101,25 @@ def _keep_vaults(config_file: Path, copy_vault: Callable[[str, Path], object]) -
 def _record_answers(directory: Path) -> None:
     call = ConsoleCall(file=find_config(None).resolve(), reporter=PlainReporter())
 
-    for request in _RECORDED_REQUESTS:
-        document = to_document(request.answer(call))
-        (directory / request.file_name).write_text(json.dumps(document), encoding="utf-8")
+    def record(request: ConsoleRequest[R], **changes: object) -> R:
+        answer = request.answer(call).replace(**changes)
+        (directory / request.file_name).write_text(json.dumps(to_document(answer)), encoding="utf-8")
+        return answer
+
+    status = record(ShowStatus())
+    record(ProbeCluster(), recorded_at=status.at)
+
+    for job in record(ListJobs()).schedule.jobs:
+        record(ShowJobLog(job=job.job))
+
+    for name in filter(None, (application.undo for application in status.overview)):
+        undo = PlanRestore(name=name)
+        record(undo, command=_command_of(undo))
+
+
+def _command_of(request: PlanRestore) -> str:
+    """Return the command without the path of the demo's drkit.yaml, which the cleanup removes."""
+    return shlex.join(["drkit", *request.arguments("", uses_undo=not request.target)])
 
 
 class _RecordedMailbox(Mailbox):
@@ -118,11 +137,18 @@ class _RecordedMailbox(Mailbox):
                 self.deliver(request, from_document(request.result_type(), json.loads(recorded.read_bytes())))
             elif isinstance(request, ShowAudit) and self._audits:
                 self.deliver(request, AuditAnswer(history=self._audits))
-            elif isinstance(request, ShowAudit | StartJobs | PlanRestore):
-                message = "this is the recording of a demo, so there is no cluster to ask"
-                self.deliver_error(request, PreflightFailed(message, "to try this with a cluster: drkit lab shell"))
+            elif isinstance(request, PlanRestore):
+                self._deliver_command(request)
+            elif isinstance(request, ShowAudit | StartJobs):
+                self.deliver_error(request, _NO_CLUSTER)
             else:
                 yield request
+
+    def _deliver_command(self, request: PlanRestore) -> None:
+        try:
+            self.deliver(request, PlannedRestore(command=_command_of(request), warnings=(_NO_CLUSTER.message,)))
+        except UsageError as error:
+            self.deliver_error(request, error)
 
 
 def _show() -> None:

@@ -36,7 +36,7 @@ def test_tutorial_works_as_written_and_needs_no_internal_word(owner: Owner) -> N
     assert "rehearsal passed" in screens
     assert "k3s: SAFE" in screens
     assert "the cluster is repaired" in screens
-    assert "k3s is uninstalled" in screens
+    assert "drkit is removed from k3s" in screens
     assert find_internal_words(screens) == []
 
 

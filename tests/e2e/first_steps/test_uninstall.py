@@ -78,7 +78,7 @@ def test_database_and_storage_box_are_cleaned_and_a_second_setup_stays(shop: Sho
         site.run("uninstall", "--confirm=shop", f"--recovery-key={others_key}", expect=12)
 
         key = take_recovery_key(directory, site.path)
-        assert "shop is uninstalled" in site.run("uninstall", "--confirm=shop", f"--recovery-key={key}").out
+        assert "drkit is removed from shop" in site.run("uninstall", "--confirm=shop", f"--recovery-key={key}").out
         assert "nothing to remove" in site.run("uninstall", f"--config={directory}/drkit.yaml").out
         assert files_below(directory) == [str(directory / "id_mine")]
         assert not [path for path in files_below(site.path / "state", site.path / "cache") if "/shop" in path]

@@ -137,6 +137,43 @@ def test_five_clicks_lead_to_the_command_that_restores_a_table(
         assert session.execute("select count(*) from orders").fetchone() == (1,)
 
 
+def test_shrunk_data_comes_back_with_only_the_keyboard(site: Site, shop: str, page: Page) -> None:
+    for change in ("insert into orders select generate_series(4, 1000)", "delete from orders where id > 5"):
+        with site.connect(shop) as session:
+            session.execute(change)
+        site.run("backup")
+
+    def press(role: Any, name: str) -> None:
+        page.get_by_role(role, name=name).first.focus()
+        page.keyboard.press("Enter")
+
+    with running_console(site) as console:
+        page.set_content(f'<a href="{console.link}">log in</a>')  # as in a terminal in the browser
+        press("link", "log in")
+        on_overview = (
+            page.locator("li", has_text="shrank").get_by_role("button", name="Copy").get_attribute("data-copy")
+        )
+
+        press("link", "database/shop")
+        expect(page.get_by_role("row", name="shrunk: database/shop")).to_have_count(1)
+        expect(page.locator("a.primary")).to_have_text("Undo it to the last good backup…")
+        press("link", "last good backup")
+        press("button", "Copy")
+        command = until(lambda: page.evaluate("navigator.clipboard.readText()"))
+
+        page.goto(f"{console.origin}/browse/diff")
+        expect(page.locator(".remarks")).to_contain_text("its rows were only counted")
+
+        page.goto(console.origin)
+        press("button", "Verify now")
+        expect(page.get_by_role("row", name="restores the newest backups in a test")).to_contain_text("ok")
+
+    assert command.startswith(str(on_overview))
+    site.run_block(Block(f"{command} --confirm shop", 0))
+    with site.connect(shop) as session:
+        assert session.execute("select count(*) from orders").fetchone() == (1000,)
+
+
 @pytest.mark.usefixtures("shop")
 def test_backup_is_started_by_the_scheduler(site: Site, page: Page) -> None:
     site.environment["PASSPHRASE"] = (site.path / "passphrase").read_text()

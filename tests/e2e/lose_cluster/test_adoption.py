@@ -143,10 +143,11 @@ def test_failed_adoption_changes_nothing_and_keeps_the_restore(machine: Machine)
     machine.host_key = " ".join(Path("known_hosts").read_text().split()[1:3])
     machine.finish_restore()
     before = machine.file.read_text()
-    lines = drkit("restore", "--to", "new").stdout.splitlines()
+    lines = drkit("restore", "--to", "new", expect=3).stdout.splitlines()
     assert lines[0] == "to do:"
     assert "the new cluster has no backups yet" in lines[1]
     assert lines[-1].startswith("restored to new")
+    assert "; but the new cluster has no backups yet" in lines[-1]
     assert "host key has changed" in drkit("restore", "protect", expect=3).stdout
     assert machine.file.read_text() == before
 

@@ -143,6 +143,7 @@ def protect(owner: Site, blank: Site) -> None:
     config = {
         "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},
         "vaults": {"cluster": {"url": str(owner.vault), "passphrase": {"file": "passphrase"}}},
+        "schedule": {"external": True},
     }
     owner.config.write_text(json.dumps(config))
     owner.run("backup")

@@ -33,7 +33,8 @@ def test_archiving_is_offered_where_it_can_work(shop: Shop, monkeypatch: pytest.
     shop.configure("max_slot_wal_keep_size", "-1")
     monkeypatch.setattr("drkit.service.schedule.job_records._SYSTEMD_MARKER", file.parent)
     update_config(file, {_ANSWER: None, ("schedule", "external"): True})
-    assert offer() == [], "cron does not run the archiver"
+    (note,) = offer()
+    assert "needs drkit's own scheduler" in note, "cron does not run the archiver"
 
     update_config(file, {("schedule", "external"): None})
     shop.sql("select pg_create_physical_replication_slot('of_a_standby')")

@@ -70,6 +70,7 @@ def configure(owner: Site, spares: list[HollowServer]) -> None:
     config = {
         "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},
         "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "PASSPHRASE"}}},
+        "schedule": {"external": True},
         "targets": {"new-cluster": {"provider": "ssh", "ssh": ssh, "servers": servers}},
     }
 

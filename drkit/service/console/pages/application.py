@@ -16,7 +16,7 @@ from drkit.service.console.request import ConsoleCall, ConsoleRequest, Name
 from drkit.sources.kinds import content_of
 from drkit.steps.restore_summaries import journal_paths
 from drkit.vault.points.applications import is_among
-from drkit.vault.points.descriptor import RESTORED
+from drkit.vault.points.descriptor import RESTORED, Shrinkage
 from drkit.vault.points.model import Point
 
 _MAX_JOURNALS = 100
@@ -27,6 +27,7 @@ class ApplicationPoint(Value):
 
     Attributes:
         only: what an undo of its own data has to select, if the point has only databases and no Kubernetes objects.
+        shrinkage: the losses of data that it shows, and the unaccepted ones of earlier points.
         total_size: the bytes of all its sources at that time, also of those that other points have.
     """
 
@@ -34,6 +35,7 @@ class ApplicationPoint(Value):
     created: Timestamp
     sources: tuple[str, ...]
     failed: tuple[str, ...]
+    shrinkage: tuple[Shrinkage, ...]
     is_verified: bool
     note: str
     only: str
@@ -45,6 +47,11 @@ class ApplicationHistory(Value):
 
     points: tuple[ApplicationPoint, ...]
     restores: tuple[ListedRestore, ...]
+
+    @property
+    def losses(self) -> list[Shrinkage]:
+        """One for each source that has shrunk."""
+        return list({loss.source: loss for point in self.points for loss in point.shrinkage}.values())
 
 
 class ShowApplication(ConsoleRequest[ApplicationHistory]):
@@ -74,6 +81,7 @@ def list_points(oldest_first: Iterable[Point], own: Sequence[str], used: Sequenc
     """Yield the points that have any of an application's own sources, or of those that it uses elsewhere."""
     parts = (*own, *used)
     sizes: dict[str, int] = {}
+    losses: dict[str, Shrinkage] = {}
 
     for point in oldest_first:
         stored = {entry.name: entry.size for entry in point.restorable_sources if is_among(entry.name, parts)}
@@ -82,11 +90,13 @@ def list_points(oldest_first: Iterable[Point], own: Sequence[str], used: Sequenc
             continue
 
         sizes |= stored
+        losses = {loss.source: loss for loss in point.shrinkage} | losses  # the first loss has the best backup
         yield ApplicationPoint(
             id=point.id,
             created=point.created,
             sources=tuple(stored),
             failed=tuple(sorted(failed)),
+            shrinkage=tuple(loss for source, loss in losses.items() if source in stored),
             is_verified=bool(stored) and stored.keys() <= point.verification_times(RESTORED).keys(),
             note="saved before an undo" if point.summary.before_undo else point.summary.note,
             only=_select_databases(point, stored.keys() - used),

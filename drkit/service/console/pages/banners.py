@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from drkit.common.values import Value
+from drkit.common.values import Timestamp, Value
 from drkit.restore.engine.listing import ListedRestore, list_running_restores
 from drkit.service.console.request import ConsoleCall, ConsoleRequest
 from drkit.service.status.facts import ClusterHealth
@@ -18,6 +18,8 @@ class ProbedCluster(Value):
     """``health`` is None if only databases are configured."""
 
     health: ClusterHealth | None
+    recorded_at: Timestamp | None = None
+    """Set if the answers come from the recording of a demo."""
 
 
 class ProbeCluster(ConsoleRequest[ProbedCluster]):

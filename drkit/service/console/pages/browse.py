@@ -190,7 +190,7 @@ class DiffPoints(ConsoleRequest[DiffResult]):
 
     def answer(self, call: ConsoleCall) -> DiffResult:
         diff = diff_points(call.site(), self.old, self.new, call.reporter)
-        return DiffResult(compared=diff.compared, changes=diff.changes[:PAGE_SIZE], total=len(diff.changes))
+        return DiffResult(**dict(diff, changes=diff.changes[:PAGE_SIZE]), total=len(diff.changes))
 
 
 def list_backups(catalog: Catalog, point: str) -> list[SelectedSource]:

@@ -35,7 +35,7 @@ class ScenarioTrend(Value):
     causes: dict[str, str]
     """The cause of each run's worst outage, by the run's name. Empty in the overview of all scenarios."""
     baselines: dict[str, float]
-    """The longest outage that the user has accepted, in seconds, by the probe's label."""
+    """The most downtime that the user has accepted, in seconds, by the probe's label."""
 
 
 class DrillList(Value):

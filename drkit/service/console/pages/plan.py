@@ -96,7 +96,7 @@ class PlanRestore(ConsoleRequest[PlannedRestore]):
 
         # Only drkit undo restores a single table, even to a target.
         uses_undo = bool(request.new_name) or not self.target
-        arguments = self._arguments(request.new_name, uses_undo=uses_undo)
+        arguments = self.arguments(request.new_name, uses_undo=uses_undo)
         planned = PlannedRestore(command=format_command(arguments, call.file))
 
         try:
@@ -111,7 +111,8 @@ class PlanRestore(ConsoleRequest[PlannedRestore]):
         warnings = (*plan.warnings, *plan.notes)
         return planned.replace(sources=plan.sources, steps=steps, warnings=warnings, refusals=plan.refusals)
 
-    def _arguments(self, new_table: str, *, uses_undo: bool) -> list[str]:
+    def arguments(self, new_table: str, *, uses_undo: bool) -> list[str]:
+        """Return the words of the command, or raise ``UsageError``."""
         # The texts come from the page's address, and the user will paste the command into a terminal.
         for text in (self.name, self.point, self.target):
             if text.startswith("-") or printable(text) != text:

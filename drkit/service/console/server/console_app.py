@@ -47,12 +47,12 @@ def create_app(settings: ServerSettings) -> flask.Flask:
         request = flask.request
         origin = login.expected_origin(peer=request.remote_addr or "", host=request.headers.get("Host", ""))
         if origin is None or not login.is_same_origin(request.method, dict(request.headers), origin):
-            return _refuse(HTTPStatus.FORBIDDEN, "This address or origin is not allowed.")
+            return _plain_page(HTTPStatus.FORBIDDEN, "This address or origin is not allowed.")
 
         if request.path == "/login" and request.method == "GET":
             return _log_in(sessions)
         if not _has_session(sessions):
-            return _refuse(HTTPStatus.UNAUTHORIZED, f"You are not logged in. {_LOGIN_HINT}")
+            return _plain_page(HTTPStatus.UNAUTHORIZED, f"You are not logged in. {_LOGIN_HINT}")
 
         flask.g.view = PageView(mailbox, settings.cluster, zone=request.cookies.get("drkit-zone", ""))
         return None
@@ -63,8 +63,10 @@ def create_app(settings: ServerSettings) -> flask.Flask:
         return response
 
     app.register_blueprint(routes)
-    app.register_error_handler(HTTPException, lambda error: _refuse(HTTPStatus(error.code), error.description))
-    app.register_error_handler(ValidationError, lambda _: _refuse(HTTPStatus.BAD_REQUEST, "The address is not valid."))
+    app.register_error_handler(HTTPException, lambda error: _plain_page(HTTPStatus(error.code), error.description))
+    app.register_error_handler(
+        ValidationError, lambda _: _plain_page(HTTPStatus.BAD_REQUEST, "The address is not valid.")
+    )
 
     compile_templates()
     return app
@@ -74,9 +76,11 @@ def _log_in(sessions: login.Sessions) -> Response:
     """Exchange a link's token for a session cookie. A browser that is logged in may also open a used link."""
     session = sessions.log_in(flask.request.args.get("token", ""))
     if session is None and not _has_session(sessions):
-        return _refuse(HTTPStatus.UNAUTHORIZED, f"This link was used already, or has expired. {_LOGIN_HINT}")
+        return _plain_page(HTTPStatus.UNAUTHORIZED, f"This link was used already, or has expired. {_LOGIN_HINT}")
 
-    response = flask.redirect("/", HTTPStatus.SEE_OTHER)
+    # After a link on another site, a redirect would count as that site's too, and would not get the cookie.
+    response = _plain_page(HTTPStatus.OK, "You are logged in.")
+    response.headers["Refresh"] = "0; url=/"
     if session:
         response.set_cookie(_cookie_name(), session, max_age=login.SESSION_SECONDS, httponly=True, samesite="Strict")
 
@@ -96,6 +100,6 @@ def _cookie_name() -> str:
     return f"drkit-session-{port}"
 
 
-def _refuse(status: HTTPStatus, message: str) -> Response:
-    page = render_page("console/refusal.html", status=status, message=message)
+def _plain_page(status: HTTPStatus, message: str) -> Response:
+    page = render_page("console/plain.html", status=status, message=message)
     return Response(page, status, mimetype="text/html")

@@ -73,6 +73,7 @@ class PageView:
         is_waiting = any(answer.waiting_seconds is not None for answer in answers)
         now = datetime.now(UTC)
         banners = self._banners()
+        probed = self._ask_for_banner(ProbeCluster())
 
         problems = [problem] if problem else []
         problems.extend(answer.error for answer in answers if answer.error)
@@ -87,6 +88,7 @@ class PageView:
             zone_name=self._zone_name,
             now=now,
             read_at=min((answer.at for answer in answers if answer.at), default=None),
+            recorded_at=probed.recorded_at if probed else None,
             activity=self._describe_activity(now),
             problems=distinct_problems,
             banners=banners,

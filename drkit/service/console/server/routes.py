@@ -120,7 +120,7 @@ def _object() -> str:
 def _search() -> str:
     pattern = flask.request.args.get("pattern", "").strip()
     matches = _view().ask(FindItems(pattern=pattern)) if pattern else None
-    return _view().render("Browse", "search", pattern=pattern, found=matches)
+    return _view().render("Browse", "search", pattern=pattern, found=matches, find_kind=find_kind)
 
 
 @routes.get("/browse/diff")

@@ -50,6 +50,7 @@ GENERATED: dict[str, Installation] = {
 }
 KEPT: dict[str, Installation] = {
     "Kustomization": lambda value: [applied_by("kustomize-controller", value)],
+    "replaced by hand": lambda value: [applied_by("kubectl-edit", value)],
     "Argo CD": from_argo,
     "drift detection": lambda value: from_flux_chart(value, driftDetection={"mode": "enabled"}),
     "values of a chart": lambda value: helm_installed("shop/shop", app(f"sql://app:{value}@db"), password=value),

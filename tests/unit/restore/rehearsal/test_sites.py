@@ -92,14 +92,29 @@ def test_name_that_cannot_be_requested_is_listed(name: PublicName) -> None:
     assert name.name in planned.not_tested[0]
 
 
-def test_tunnel_to_a_service_is_not_requested_at_the_ingress() -> None:
+def test_services_behind_a_tunnel_are_requested_instead_of_the_ingress() -> None:
     annotations = {"external-dns.alpha.kubernetes.io/hostname": HOST}
-    service = {"metadata": {"namespace": "shop", "name": "web", "annotations": annotations}}
+    ports = [{"port": 8080}, {"port": 5432}, {"name": "web", "port": 81}, {"name": "http-metrics", "port": 80}]
+    service = {
+        "metadata": {"namespace": "shop", "name": "web", "annotations": annotations},
+        "spec": {"clusterIP": "10.43.0.2", "selector": {"app": "web"}, "ports": ports},
+    }
+    pod = {
+        "kind": "Pod",
+        "metadata": {"namespace": "shop", "name": "web", "labels": {"app": "web"}},
+        "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]},
+    }
+
     topology: ClusterTopology = {"traffic": to_document(RecordedTraffic(names=(TUNNELED,)))}
-    production = Production(topology=topology, applications=(), objects={ServiceView.resource.path: [service]})
+    objects = {ServiceView.resource.path: [service], "/api/v1/pods": [pod]}
+    production = Production(topology=topology, applications=(), objects=objects)
+    sites = plan_sites(production, make_config()).sites
 
     assert [route.host for route in production.routes] == [HOST]
-    assert plan_sites(production, make_config()).sites == []
+    assert [site.url for site in sites] == ["http://web.shop.svc:8080/", "http://web.shop.svc:81/"]
+
+    answers = [SiteAnswer(url=sites[0].url, status=status) for status in (404, 503)]
+    assert [judge_answer(sites[0], answer).problem for answer in answers] == ["", "it answers 503"]
 
 
 def test_label_has_no_credentials() -> None:

@@ -17,7 +17,7 @@ from drkit.service.monitor.alerts import SentAlert, alerts_from_status
 from drkit.service.monitor.prometheus import render_metrics
 from drkit.service.status.accepted_risks import record_acceptance, risk_name
 from drkit.service.status.assess import assess_status
-from drkit.service.status.facts import Answer, JobFacts, RehearsalFacts
+from drkit.service.status.facts import Answer, ClusterHealth, JobFacts, RehearsalFacts
 from drkit.service.status.model import AT_RISK, NOT_REHEARSED, SAFE, ClusterStatus
 from drkit.service.status.report import render_status_html, render_status_text, summarize_activity
 from tests.support.builders import NOON, point, source
@@ -125,6 +125,20 @@ def test_older_pass_does_not_decide_in_place_of_an_unreadable_record() -> None:
     unreadable_records.accept(file)
     assert status_after().verdict == NOT_REHEARSED
     assert status_after(rehearsed(NOON + timedelta(hours=1))).verdict == SAFE
+
+
+@pytest.mark.parametrize(
+    ("answer", "headline"),
+    [
+        (Answer.YES, "docfast: SAFE"),
+        (Answer.PARTLY, "docfast: PARTLY DOWN; its backups: SAFE"),
+        (Answer.NO, "docfast: DOWN; its backups: SAFE"),
+    ],
+)
+def test_first_line_names_an_outage(answer: Answer, headline: str) -> None:
+    status = status_after(PASSED).replace(health=ClusterHealth(answer, ""))
+
+    assert next(render_status_text(status)) == headline
 
 
 def test_accepting_no_rehearsal_is_shown_and_covers_no_failure() -> None:
