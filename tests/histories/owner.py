@@ -153,6 +153,7 @@ class Owner:
 
     def _judge(self, command: Command, opened_before: dict[str, set[str]]) -> Iterator[Violation]:
         yield from self.judge.judge(command)
+        yield from self.judge.judge_result(command)
 
         if opened_before:
             yield from self.judge.judge_keys(opened_before, self._points_by_key())

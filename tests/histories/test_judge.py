@@ -73,6 +73,26 @@ def test_judge_imports_nothing_of_drkit() -> None:
     assert not graph.chain_exists("tests.histories.judge", "drkit", as_packages=True)
 
 
+@pytest.mark.parametrize(
+    ("status", "line", "is_true"),
+    [
+        (0, "restored in 1.0 s; state of 2027-01-01T10:00:00Z from vault cluster; files match the backup", True),
+        (0, "restored in 1.0 s; state of 2027-01-01T10:30:00Z from vault cluster; files match the backup", False),
+        (3, "restored in 1.0 s; files match the backup", False),
+        (0, "partially restored in 1.0 s; items not restored: 1", False),
+        (0, "nothing to restore from this backup", False),
+        (16, "error: the vault is locked", True),
+        (16, "error: nothing was changed: the vault is locked", False),
+        (0, "error: the vault is locked", False),
+        (0, "", False),
+    ],
+)
+def test_last_line_has_to_agree_with_what_has_happened(status: int, line: str, is_true: bool) -> None:
+    violations = judge_with().judge_result(replace(UNDO, status=status, output=f"{UNDO.output}{line}\n"))
+
+    assert broken(violations) == (set() if is_true else {Promise.TRUE_RESULT})
+
+
 def test_correct_undo_passes() -> None:
     assert judge_with().judge(UNDO) == []
 

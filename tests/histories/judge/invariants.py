@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tests.histories.judge.command import Command, Selector, mentions
 from tests.histories.judge.contents import DAMAGED, SERVER_DIRECTORY, Values
+from tests.histories.judge.last_line import find_untruths
 from tests.histories.judge.state import PRODUCTION, Item, State, Volume, application_in, applications_in
 from tests.histories.judge.vaults import Entry, VaultReader, newest_entries
 
@@ -24,6 +25,7 @@ class Promise(StrEnum):
     PREVIEWED = "nothing changes outside the preview"
     AS_ASKED = "the result is what was asked for"
     VERIFIED = "a damaged database is never called verified"
+    TRUE_RESULT = "the last line is true"
     RECOVERABLE = "SAFE means recoverable"
     NOT_LOST = "a value is live, saved, or named as lost with a machine that did not answer"
     CARRIED_OVER = "what drkit could reach is in use afterwards"
@@ -87,6 +89,19 @@ class Judge:
         self._note_writes(command.before)
         self._note_writes(command.after)
         return violations
+
+    def judge_result(self, command: Command) -> Iterator[Violation]:
+        """Yield how the last line differs from what has happened."""
+        self.checked["last lines"] += 1
+        points = {*self.backups, *(point.id for point in self.vaults.points(command.config))}
+
+        # The output of a resumed command starts with that of the interrupted one.
+        has_changed = bool(_changed_items(command.before, command.after)) and "--resume" not in command.words
+
+        for untruth in find_untruths(
+            command.words, command.status, command.output, points=points, has_changed=has_changed
+        ):
+            yield Violation(Promise.TRUE_RESULT, "", untruth)
 
     def judge_revert(self, undo: Command, now: State) -> Iterator[Violation]:
         """Yield how the state after the printed revert differs from that before the undo."""

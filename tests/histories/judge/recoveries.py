@@ -17,6 +17,7 @@ from tests.histories.judge.command import Words, mentions, saved_points
 from tests.histories.judge.contents import Values
 from tests.histories.judge.disks import Start
 from tests.histories.judge.invariants import Promise, Violation, examples
+from tests.histories.judge.last_line import find_untruths
 from tests.histories.judge.state import PRODUCTION, State, application_in, applications_in
 from tests.histories.judge.vaults import VaultReader
 
@@ -147,6 +148,7 @@ class RecoveryJudge:
         """Return the promises that the commands of one recovery have broken."""
         self._named_points.update(point for attempt in attempts for point in saved_points(attempt.output))
         violations = [*self._check_images(outcome), *self._check_outages(attempts)]
+        violations += self._check_last_lines(attempts, config)
 
         if attempts[0].is_move:
             violations += self._check_jobs(outcome)
@@ -160,6 +162,14 @@ class RecoveryJudge:
             violations += self._check_disks(outcome, config)
 
         return violations
+
+    def _check_last_lines(self, attempts: Sequence[Attempt], config: Path) -> Iterator[Violation]:
+        points = {point.id for point in self.vaults.points(config)}
+
+        for attempt in attempts:
+            self.checked["last lines"] += 1
+            for untruth in find_untruths(attempt.words, attempt.status, attempt.output, points=points):
+                yield Violation(Promise.TRUE_RESULT, "", untruth)
 
     def _check_values(self, attempts: Sequence[Attempt], outcome: Outcome, config: Path) -> Iterator[Violation]:
         self.checked["values after a recovery"] += len(self._ledger)
