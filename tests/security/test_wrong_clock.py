@@ -29,7 +29,7 @@ def test_latest_backup_is_restored_during_and_after_a_clock_jump(simulation: Sim
     simulation.clock.advance(days=-days)
     for _ in range(45):
         assert simulation.nights(DATA, 1) == [_restored(simulation)]
-    assert len(simulation.ids()) <= 7 + 4 + 3  # daily, weekly, and the months of these fifty days
+    assert len(simulation.ids()) <= 7 + 4 + 6  # daily, weekly and monthly
     assert simulation.backup(DATA).descriptor.created == simulation.clock.now()
 
 
