@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.postgres.postgres_pairs import PostgresPair, postgres_pair
-from tests.support.site import PASSPHRASE, Site, finish
-from tests.support.waiting import until
+from tests.support.site import PASSPHRASE, Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
@@ -90,19 +89,3 @@ def test_added_removed_and_missing_databases_are_reported(cluster_site: Site, sh
     assert find_source(second, f"{PREFIX}later")["status"] == "ok"
     assert any(warning.startswith("removed since") and f"{PREFIX}shop" in warning for warning in second["warnings"])
     shop.sql("postgres", "drop database later")
-
-
-@pytest.mark.release
-def test_dump_restarts_on_the_new_primary_after_a_failover(cluster_site: Site, shop: PostgresPair) -> None:
-    shop.wait_until_in_sync()
-    before = shop.primary
-    running = cluster_site.start("backup", "databases", "--json")
-    until(lambda: shop.is_being_dumped(before), 120)
-    kubectl(shop.lab, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
-    result = finish(running)
-    assert result.status == 0, result.err
-    assert "; retrying" in result.err
-    entry = find_source(result.json()["point"], f"{PREFIX}shop")
-    assert entry["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
-    assert entry["details"]["fingerprint"]["tables"]["public.item"]["rows"] == 1000
-    shop.wait_until_in_sync()

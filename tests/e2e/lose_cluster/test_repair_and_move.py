@@ -1,4 +1,4 @@
-"""A cluster in a Hetzner project loses a worker or its control plane, and is moved, under the drills' probes."""
+"""A cluster in a Hetzner project loses a worker or its control plane, or is moved, under the drills' probes."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -26,22 +26,20 @@ _SECONDS = 600
 Probing = Callable[[World, str], AbstractContextManager[Observations]]
 
 
-@pytest.mark.parametrize("lost", draw(["worker", "control-plane"], 1))
-def test_cluster_is_repaired_and_moved(world: World, probing: Probing, lost: str) -> None:
+@pytest.mark.parametrize("story", draw(["worker", "control-plane", "move"], 1))
+def test_cluster_is_repaired_or_moved(world: World, probing: Probing, story: str) -> None:
     create_ledger(world)
     machine = run_init(world)
 
-    if lost == "control-plane":
+    if story == "control-plane":
         fail_over(world)  # the datastore's backup now names the wrong primary
 
-    repair = replace_worker if lost == "worker" else replace_control_plane
-    with probing(world, lost) as observed:
-        repair(world, machine)
-    assert not observed.two_primaries
+    recover = {"worker": replace_worker, "control-plane": replace_control_plane, "move": move}[story]
+    with probing(world, story) as observed:
+        recover(world, machine)
 
-    # The new cluster counts its timelines from 1 again, which the ledger would take for a second primary.
-    with probing(world, "move"):
-        move(world, machine)
+    # A new cluster counts its timelines from 1 again, which the ledger takes for a second primary.
+    assert story == "move" or not observed.two_primaries
 
     replace_broken_database(world, machine)
 

@@ -46,15 +46,6 @@ class PostgresPair:
         until(lambda: is_healthy(self.lab, self.name, self.namespace), 180, 0.5)
         until(lambda: is_replica_in_sync(self.lab, self.name, self.namespace), 90, 0.5)
 
-    def processes(self, pod: str) -> list[str]:
-        """Return the command lines of a pod's processes."""
-        script = "for entry in /proc/[0-9]*; do tr '\\0' ' ' <$entry/cmdline; echo; done 2>/dev/null; true"
-        command = ["exec", "-n", self.namespace, pod, "-c", "postgres", "--", "sh", "-c", script]
-        return kubectl(self.lab, *command).out.splitlines()
-
-    def is_being_dumped(self, pod: str) -> bool:
-        return any(line.lstrip().startswith("pg_dump ") for line in self.processes(pod))
-
 
 @contextmanager
 def postgres_pair(lab: Lab, namespace: str) -> Iterator[PostgresPair]:
