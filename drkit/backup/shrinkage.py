@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated, printable, shorten
 from drkit.sources.interfaces.source_kind import Counts
-from drkit.sources.kinds import content_of, find_kind, kind_of, plain_name
+from drkit.sources.kinds import content_of, find_kind, kind_of, namespace_of, plain_name
 from drkit.vault.points.descriptor import Shrinkage, SourceEntry
 from drkit.vault.points.model import Point
 
@@ -150,18 +150,20 @@ def _finding(group: str, point: str, losses: Sequence[Shrinkage]) -> Finding:
         code="shrinkage",
         subject=f"{SHRINKAGE_KEY_PREFIX}{group}/{point}",
         message=join_truncated(list(lines.values()), _MAX_SHOWN),
-        hint=f"{_way_back(losses)}  # or, if that was intended: drkit status accept smaller/{point}",
+        hint="\n".join([*_ways_back(losses), f"if that was intended: drkit status accept smaller/{point}"]),
     )
 
 
-def _way_back(losses: Sequence[Shrinkage]) -> str:
-    """Return the command that brings back the lost data. Without any, it shows what else was lost."""
-    last_good = {loss.source: loss.last_good for loss in losses if content_of(loss.source)}
-    if not last_good:
-        return f"drkit backups diff {losses[0].last_good}"
+def _ways_back(losses: Sequence[Shrinkage]) -> list[str]:
+    """Return an undo for each of the first applications: the loss of another may be intended.
 
-    points = set(last_good.values())
-    if len(points) == 1:
-        return shlex.join(["drkit", "undo", *last_good, "--point", *points])
+    If none has lost data, the command shows what else was lost.
+    """
+    sources: dict[tuple[str, str], dict[str, None]] = {}
+    for loss in losses:
+        if content_of(loss.source):
+            application = namespace_of(loss.source) or loss.source
+            sources.setdefault((application, loss.last_good), {})[loss.source] = None
 
-    return shlex.join(["drkit", "undo", *last_good, *(f"--take={name}={point}" for name, point in last_good.items())])
+    commands = [shlex.join(["drkit", "undo", *names, "--point", point]) for (_, point), names in sources.items()]
+    return commands[:_MAX_SHOWN] or [f"drkit backups diff {losses[0].last_good}"]

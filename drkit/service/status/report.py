@@ -165,7 +165,7 @@ def _format_findings(findings: Sequence[Finding], max_per_kind: int) -> Iterator
         for finding in similar[:shown]:
             bullet = "!" if finding.is_failure else "-"
             yield printable_message(f"  {bullet} {finding.message}")
-            yield printable_message(f"      {finding.hint}")
+            yield from (f"      {printable(line)}" for line in finding.hint.splitlines())
 
         if len(similar) > shown:
             yield f"    and {len(similar) - shown} more: drkit status --json"

@@ -114,7 +114,10 @@ def _continue_after_kill(world: World, killed: Command) -> Command:
     """Run the command that the status suggests for the interrupted one. If there is none, repeat that one."""
     own_applications = set(applications_in(str(killed.words)))
 
-    for words in suggested_commands(world.owner.run("status", "--verbose").output):
+    status = world.owner.run("status", "--verbose").output
+    without_shrinkage = re.sub(r"  ! .* shrank .*(\n {6}.*)*", "", status)  # its undo is a new decision
+
+    for words in suggested_commands(without_shrinkage):
         continues = "--resume" in words or own_applications & set(applications_in(str(words)))
         if words.restores and continues:
             return world.owner.run(*words.words, after=killed)

@@ -22,9 +22,12 @@ _EXIT_STATUS = {
     r"backup \S+: complete": 0,
     r"backup \S+: INCOMPLETE": _PARTIAL,
     r"everything is intact|no damage found.*": 0,
-    r"error: .*": None,
+    r"error: (?!not confirmed).*": None,
 }
-"""The status that each result requires; None for any failure. The first pattern that matches decides."""
+"""The status that each result requires; None for any failure. The first pattern that matches decides.
+
+A question is no result: the output of a recovery starts with that of a run without ``--confirm``.
+"""
 _VERBS_WITH_RESULT = ("undo", "backup", "verify")
 _UNCHANGED = re.compile(r"nothing to restore|nothing was changed")
 
