@@ -86,9 +86,16 @@ def back_up_and_restore(machine: AdminMachine, shop: Site) -> None:
 
 
 @pytest.mark.docker
-@pytest.mark.parametrize("system", draw(["bookworm", "bullseye", FOREIGN], 1))
+@pytest.mark.parametrize("system", draw(["bookworm", "bullseye", FOREIGN, "without Python"], 1))
 @pytest.mark.release
-def test_from_a_clone(docker_engine: DockerClient, shop: Site, system: str) -> None:
+def test_on_another_system(docker_engine: DockerClient, shop: Site, system: str) -> None:
+    if system == "without Python":
+        install_from_the_archive(docker_engine, shop)
+    else:
+        install_from_a_clone(docker_engine, shop, system)
+
+
+def install_from_a_clone(docker_engine: DockerClient, shop: Site, system: str) -> None:
     with start_system(docker_engine, build_system(system)) as machine:
         machine.write("clone.tar", archive_checkout())
         machine.type(f"mkdir 'a clone'; tar -xf clone.tar -C 'a clone'; cd 'a clone'\n{install_commands()}")
@@ -97,9 +104,7 @@ def test_from_a_clone(docker_engine: DockerClient, shop: Site, system: str) -> N
         back_up_and_restore(machine, shop)
 
 
-@pytest.mark.docker
-@pytest.mark.release
-def test_from_the_archive_without_python(docker_engine: DockerClient, shop: Site) -> None:
+def install_from_the_archive(docker_engine: DockerClient, shop: Site) -> None:
     architecture = oci_architecture(platform.machine())
     subprocess.run([ROOT / "tools/dist", f"linux-{architecture}"], check=True)
     name = f"drkit-{__version__}-linux-{architecture}"
