@@ -143,11 +143,12 @@ test-real: setup ## restore and drill on the released k3s, CloudNativePG and Tra
 	@tools/engine
 	@DRKIT_LAB_REAL=$(DRKIT_LAB_REAL) $(PYTEST) -m real --no-skips --junit-xml=build/$@.xml
 
-lint: setup ## check style, formatting, layers, shell scripts and types
+lint: setup ## check style, formatting, layers, shell scripts, the tests' time budget and types
 	@$(PYTHON_ENV)/ruff check .
 	@$(PYTHON_ENV)/ruff format --check .
 	@$(PYTHON_ENV)/lint-imports --no-cache --no-logo
 	@$(PYTHON_ENV)/python -m tools.shell_scripts
+	@$(PYTHON_ENV)/python -m tests.support.budget
 	@$(PYTHON_ENV)/mypy
 
 .PHONY: docs

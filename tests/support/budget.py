@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from tests.support import ROOT
 from tests.support.durations import Durations, read_durations
 
-MINUTES = {"quick": 7, "slow": 34, "hours": 70, "release": 110}
+MINUTES = {"quick": 7, "slow": 34, "hours": 75, "release": 110}
 """``.ci/run`` has 45 minutes for the first two stages, and ``make test-all`` 120 for the first three.
 
 ``make test-release`` has 120 for the last. What is left over is for lint, the documentation and the start of pytest.

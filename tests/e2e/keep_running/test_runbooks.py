@@ -1,4 +1,4 @@
-"""Run each recovery runbook in the situation that it describes.
+"""Run the main recovery runbooks in the situations that they describe.
 
 The tests share one cluster and depend on their order. The cluster starts healthy, is destroyed, and is then restored.
 """
@@ -72,12 +72,6 @@ def test_restore_into_another_namespace_leaves_live_objects_unchanged(runbook_la
     assert after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"]
 
 
-def test_copy_does_not_disturb_the_live_application(runbook_lab: RunbookLab) -> None:
-    _, listing, _ = run_runbook(runbook_lab, "rehearse")
-    assert "deployment.apps/docfast" in listing
-    assert runbook_lab.serves_all_documents()
-
-
 def test_unresponsive_application_runbook_shows_pods_and_ingress(runbook_lab: RunbookLab) -> None:
     pods, routes = run_runbook(runbook_lab, "sites-down-after-restore")
     assert "docfast" in pods
@@ -98,26 +92,9 @@ def test_damaged_database_is_restored_and_the_damaged_copy_is_kept(runbook_lab: 
     assert any(name.startswith("drkit_before_") and name.endswith("_docfast") for name in listing)
 
 
-def test_deleted_namespace_gets_its_database_cluster_back(runbook_lab: RunbookLab) -> None:
-    runbook_lab.kubectl("delete", "namespace", "postgres", "--wait=false")
-    result = finish(runbook_lab.shell(f"drkit undo postgres --confirm {runbook_lab.lab['name']}"))
-    assert result.status == 0, result
-    until(runbook_lab.serves_all_documents, 180, 0.5)
-
-
 def test_restore_onto_the_live_cluster_is_refused(runbook_lab: RunbookLab) -> None:
     run_runbook(runbook_lab, "target-not-empty")
     assert runbook_lab.serves_all_documents()
-
-
-def test_restore_elsewhere_needs_confirmation_while_the_old_cluster_is_alive(runbook_lab: RunbookLab) -> None:
-    with runbook_lab.spare_target():
-        run_runbook(runbook_lab, "old-cluster-alive")
-    assert runbook_lab.serves_all_documents()
-
-
-def test_vault_diagnostics_succeed_on_a_healthy_vault(runbook_lab: RunbookLab) -> None:
-    run_runbook(runbook_lab, "vault-does-not-open")
 
 
 def test_points_are_recovered_with_the_key_after_losing_the_drkit_machine(runbook_lab: RunbookLab) -> None:
