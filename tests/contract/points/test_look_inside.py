@@ -135,7 +135,7 @@ def test_diff_says_what_it_has_not_compared(world: EveryKind) -> None:
     first = world.back_up().descriptor.id
     (world.volume / "invoice").unlink()
     world.back_up()
-    only_database = world.back_up(world.sources("database/shop")).descriptor.id
+    only_database = world.back_up(world.sources("database/shop", "globals/shop")).descriptor.id
 
     with_newest = diff_points(world.site, first, "latest", PlainReporter())
     assert "file invoice" in [change.item for change in with_newest.changes]

@@ -150,16 +150,15 @@ def test_shrunk_data_comes_back_with_only_the_keyboard(site: Site, shop: str, pa
     with running_console(site) as console:
         page.set_content(f'<a href="{console.link}">log in</a>')  # as in a terminal in the browser
         press("link", "log in")
-        on_overview = (
-            page.locator("li", has_text="shrank").get_by_role("button", name="Copy").get_attribute("data-copy")
-        )
+        on_overview = page.locator("li", has_text="shrank").locator("button").first.get_attribute("data-copy")
 
         press("link", "database/shop")
         expect(page.get_by_role("row", name="shrunk: database/shop")).to_have_count(1)
         expect(page.locator("a.primary")).to_have_text("Undo it to the last good backup…")
         press("link", "last good backup")
         press("button", "Copy")
-        command = until(lambda: page.evaluate("navigator.clipboard.readText()"))
+        until(lambda: page.evaluate("navigator.clipboard.readText()"))
+        command = page.evaluate("navigator.clipboard.readText()")
 
         page.goto(f"{console.origin}/browse/diff")
         expect(page.locator(".remarks")).to_contain_text("its rows were only counted")
