@@ -295,7 +295,8 @@ class Transfers:
             except NoRepository as error:
                 raise missing_repository_error(vault, error) from error
 
-            self._points[vault_name] = build_catalog(self._site.slug, [listing], self._site.verifier).points
+            if vault_name not in self._points:
+                self._points[vault_name] = build_catalog(self._site.slug, [listing], self._site.verifier).points
 
         ensure_linked_repository(self._site, vault_name, repository, self._points[vault_name])
 
