@@ -86,9 +86,9 @@ def _format_probes(verdict: Verdict) -> Iterator[str]:
     # A probe can have several series. The control probe measures this machine, not the cluster.
     probes = dict.fromkeys(series.probe for series in verdict.series if series.kind != CONTROL)
     for probe in probes:
-        longest = max(series.total for series in verdict.series if series.probe == probe)
-        if longest:
-            yield f"{probe}: down for {longest:.1f} s"
+        downtime = max(series.total for series in verdict.series if series.probe == probe)
+        if downtime:
+            yield f"{probe}: down for {downtime:.1f} s"
         else:
             yield f"{probe}: no outage"
 
